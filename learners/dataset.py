@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import IterableDataset, get_worker_info
 
-from learners.inputs import VALID
+from learners.data.inputs import VALID
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key

@@ -5,8 +5,8 @@ seed, and a gradient only on the weights and the batch. With deterministic kerne
 therefore produce bitwise identical gradients for a batch. They always apply an update with such
 kernels, and so keep identical weights.
 
-This file has the training step. Building, saving and loading are in `learners.model_replica`, and
-evaluation is in `learners.validation`.
+This file has the training step. Building, saving and loading are in
+`learners.replica.model_replica`, and evaluation is in `learners.replica.validation`.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.attack_hooks import AttackHooks
-from learners.environment import deterministic_torch, fingerprint
-from learners.model_replica import SKIPPED as SKIPPED
+from learners.data.prefetch import PrefetchedBatch
 from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit
-from learners.prefetch import PrefetchedBatch
 from learners.protocols import DecaysWeights, Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.reducers.replica import find_by_digest
+from learners.replica.attack_hooks import AttackHooks
+from learners.replica.model_replica import SKIPPED as SKIPPED
+from learners.replica.validation import ValidatingReplica
+from learners.runtime.environment import deterministic_torch, fingerprint
 from learners.state.buffers import Buffers
 from learners.state.layout import FlatLayout
 from learners.state.restrictions import refusal
 from learners.state.snapshots import WEIGHTS
-from learners.validation import ValidatingReplica
 from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
 from workflow.digests import digest_of

@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from learners.compiled import unwrap_compiled
-from learners.devices import check_reserved_gpu
 from learners.protocols import Model
+from learners.runtime.compiled import unwrap_compiled
+from learners.runtime.devices import check_reserved_gpu
 from learners.state.snapshots import remember_constants
 from workflow.errors import ConfigError
 

@@ -28,7 +28,7 @@ class Model(Protocol):
     """A frozen dataclass plug-in that defines a network, its inputs and its loss.
 
     Optional attributes:
-        init_from: Path of pretrained weights; see `learners.pretrained`.
+        init_from: Path of pretrained weights; see `learners.replica.pretrained`.
         device: Unless this is "auto", the network stays on the device where `build` puts it.
         gradients_only: True promises that buffers are constant and all parameters are used, so
             learners exchange nothing but gradients.

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from learners.data.store import ReferenceStore, SampleStore
 from learners.protocols import (
     SAMPLE,
     AdmissionPolicy,
@@ -28,7 +29,6 @@ from learners.protocols import (
     SamplingPolicy,
 )
 from learners.replay_policies import Uniform
-from learners.store import ReferenceStore, SampleStore
 from workflow import stored
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import Normaliser

@@ -7,7 +7,7 @@
 Bare names are looked up in this module. Policies are stateless frozen dataclasses. They depend only
 on the stored samples, the candidate and random draws seeded per candidate or step, so a restored
 shard continues identically. The interfaces are in learners/protocols.py, and rate limiting is in
-workflow/training/pacing.py.
+workflow/training/replay/pacing.py.
 """
 
 from __future__ import annotations

@@ -10,12 +10,12 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from learners.change_scale import add_change_scale, change_scale, update_change_scale
-from learners.compiled import unwrap_compiled
+from learners.components.change_scale import add_change_scale, change_scale, update_change_scale
 from learners.components.losses import RelativeError
+from learners.data.inputs import VALID
 from learners.graph_network import GraphNetwork
-from learners.inputs import VALID
 from learners.networks import infer, seeded_rng
+from learners.runtime.compiled import unwrap_compiled
 from learners.unet import UNet
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
@@ -44,7 +44,7 @@ class Supervised:
             name entries of its result.
         arrays: The sample arrays that `collate` receives; by default `inputs` and `target`.
         autocast: Run `forward` in this precision. Weights and loss stay float32.
-        init_from: File or run folder with the initial weights; see `learners.pretrained`.
+        init_from: File or run folder with the initial weights; see `learners.replica.pretrained`.
         device: "auto" uses the learner's GPU if it has one.
         keep_statistics: Normalise with the statistics of `init_from` instead of new ones.
         pushforward: Train on a random number of a sample's steps, with the gradient through the

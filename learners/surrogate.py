@@ -30,9 +30,10 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import Tensor, nn
 
-from learners import trust as trusted
-from learners.fill_values import without_fills
-from learners.inputs import collated, field_names, to_tensors
+from learners.data.inputs import collated, field_names, to_tensors
+from learners.inference import trust as trusted
+from learners.inference.fill_values import without_fills
+from learners.inference.rollout import input_frames, roll_out
 from learners.networks import (
     build_network,
     infer,
@@ -41,7 +42,6 @@ from learners.networks import (
     on_cpu,
     wants_gpu,
 )
-from learners.rollout import input_frames, roll_out
 from learners.state.snapshots import with_weights
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs

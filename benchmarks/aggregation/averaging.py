@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.rows import row, show
-from learners.testing.averaging import SimulatedPeers
-from learners.testing.voting import StepFaults
+from benchmarks.simulators.averaging import SimulatedPeers
+from benchmarks.simulators.voting import StepFaults
 from workflow.averaging import Averaging, Direct, Grid, Mesh, Ring
 from workflow.averaging.plans import LinkCosts, traffic
 

@@ -27,16 +27,16 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from learners.attacks import SignFlip
-from learners.reducers import median
-from learners.reducers.voted import VotedReducer
-from learners.testing.byzantine import (
+from benchmarks.simulators.byzantine import (
     ByzantineWorker,
     ColludingWorker,
     HonestWorker,
     WorkerBehaviour,
 )
-from learners.testing.voting import SimulatedRun, StepFaults
+from benchmarks.simulators.voting import SimulatedRun, StepFaults
+from learners.attacks import SignFlip
+from learners.reducers import median
+from learners.reducers.voted import VotedReducer
 from workflow.digests import digest_of
 from workflow.types import Gradient
 from workflow.votes.evidence import Evidence

@@ -16,8 +16,8 @@ from torch.utils.flop_counter import FlopCounterMode
 import billow
 from benchmarks.common.rows import row, show, timed
 from learners.deploy.skipping import StochasticSkipping, every_kth, find_blocks, skipping
-from learners.environment import deterministic_torch
 from learners.networks import build_network
+from learners.runtime.environment import deterministic_torch
 from learners.supervised import Supervised
 from workflow.inference.run import Settings, infer
 from workflow.utils.progress import Progress

@@ -22,7 +22,7 @@ from typing import Any
 
 from workflow.config.loader import read_config
 from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.runtime.ray_start import start_ray
 from workflow.state.journal import read_journal

@@ -24,7 +24,7 @@ from learners import surrogate
 from learners.evaluation.metrics import direction_accuracy
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
 from workflow.scores import quantiles
 from workflow.types import Array, Hosting, Sample

@@ -37,7 +37,7 @@ from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.folder import make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.ingest import chain as chains
 from workflow.types import Array, Frame, Hosting

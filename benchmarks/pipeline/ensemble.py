@@ -22,7 +22,7 @@ from torch import nn
 
 from benchmarks.common.rows import row, show
 from benchmarks.pipeline.heat import CELLS, OUTPUTS, Heat
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.driver.launch import launch, load_plan
 from workflow.state.journal_reader import JournalTail
 from workflow.types import Array, Hosting

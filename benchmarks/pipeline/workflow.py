@@ -81,7 +81,14 @@ def _file_way(folder: Path, i: int, overrides: list[str]) -> dict[str, Any]:
     (produced / "config.yaml").write_text(json.dumps(config.model_dump(mode="json")))
     series = folder / f"series-{i}.bp5"
     began = time.monotonic()
-    command = [sys.executable, "-m", "workflow.driver.producer_main", str(produced), "--epoch", "1"]
+    command = [
+        sys.executable,
+        "-m",
+        "workflow.driver.source.producer_main",
+        str(produced),
+        "--epoch",
+        "1",
+    ]
     subprocess.run([*command, "--stream", str(series), "--readers", "1"], cwd=ROOT, check=True,
                    capture_output=True)  # fmt: skip
     simulated_s = time.monotonic() - began

@@ -18,8 +18,8 @@ import ray
 from ray._private.internal_api import node_stats
 
 from workflow.cli import main
-from workflow.driver import resume
-from workflow.driver.checkpointer import Checkpointer
+from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.state.checkpoint import frame_locations, list_checkpoints, read_metadata
 
 FILE = "frame-counts.jsonl"  # in the run folder

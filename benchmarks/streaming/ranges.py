@@ -29,7 +29,7 @@ from benchmarks.common.rows import row, show
 from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.ranges import Draw, RangeSampling, select_ranges
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
 

@@ -27,7 +27,7 @@ from benchmarks.common.rows import row, show
 from producers.khi import KelvinHelmholtz
 from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
-from workflow.driver.recorder import Recorder
+from workflow.driver.source.recorder import Recorder
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
 from workflow.streams.readers.copier import POLL_S, StreamCopier

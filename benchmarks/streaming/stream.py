@@ -26,7 +26,7 @@ from benchmarks.streaming import stream_memory
 from benchmarks.streaming.stream_case import config
 from workflow.config.loader import validate
 from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import read_journal

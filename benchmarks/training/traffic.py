@@ -17,11 +17,11 @@ import numpy as np
 import torch
 
 from benchmarks.common.rows import row, show
+from benchmarks.simulators.peers import local_group, together
 from learners.peers.chunks import bucket_ranges
 from learners.peers.direct import DirectAllReduce
 from learners.peers.transport import Transport
 from learners.reducers.rules import Mean
-from learners.testing.peers import local_group, together
 from workflow.averaging.blocks import Block, Contribution, StepReport
 
 SIZES = (67_000, 3_700_000)

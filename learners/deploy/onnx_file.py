@@ -18,7 +18,7 @@ import onnx
 import torch
 from onnx import numpy_helper
 
-from learners.inputs import to_tensors
+from learners.data.inputs import to_tensors
 from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, under
 from workflow.errors import CheckpointError, DataError
 from workflow.types import Array

@@ -22,6 +22,7 @@ from onnxscript import opset18
 from torch import Tensor, nn
 from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
+from learners.data.inputs import field_names
 from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Runner, run_torch
@@ -30,8 +31,7 @@ from learners.deploy.nearest import ExactNearest
 from learners.deploy.normalisation import Scaling
 from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_kernels import prune
-from learners.inputs import field_names
-from learners.rollout import input_frames
+from learners.inference.rollout import input_frames
 from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError

@@ -18,10 +18,10 @@ from learners import surrogate
 from learners.components.distances import Sliced
 from learners.deploy.methods import declared_methods
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
-from learners.environment import deterministic_torch
-from learners.fill_values import without_fills
+from learners.inference.fill_values import without_fills
+from learners.inference.trust import load_trusted
+from learners.runtime.environment import deterministic_torch
 from learners.temporal import CloudFromHistory
-from learners.trust import load_trusted
 from workflow import plugins, stored
 from workflow.errors import CheckpointError, DataError
 from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes

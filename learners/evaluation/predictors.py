@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from learners.inputs import without_cloud
+from learners.data.inputs import without_cloud
 from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
 from workflow.errors import ConfigError, DataError

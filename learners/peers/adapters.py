@@ -11,10 +11,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from learners.batches import gathered
-from learners.devices import describe_device
+from learners.data.batches import gathered
 from learners.learner import TorchLearner
 from learners.peers.overlap import GradientCopier, Ready
+from learners.runtime.devices import describe_device
 from learners.state.buffers import same_values
 from workflow.averaging.blocks import GradientShape
 from workflow.types import Batch, Update

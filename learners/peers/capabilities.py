@@ -11,7 +11,7 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from learners.devices import describe_device
+from learners.runtime.devices import describe_device
 from workflow.averaging.schemes import Capabilities
 from workflow.errors import ConfigError
 

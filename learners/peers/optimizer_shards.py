@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.environment import deterministic_torch
 from learners.peers.transport import Exchanges, Transport, exchange_into
 from learners.protocols import Optimizer
 from learners.reducers.optimizer_shard import FIRST, shard_state, step_shard
+from learners.runtime.environment import deterministic_torch
 from learners.state.snapshots import OPTIMIZER, WEIGHTS
 from workflow.averaging.blocks import Block
 from workflow.types import Array, Update

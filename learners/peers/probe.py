@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from learners.devices import check_reserved_gpu
 from learners.peers.capabilities import capabilities
 from learners.peers.collective import CollectiveMean
 from learners.peers.direct import DirectAllReduce
 from learners.peers.transport import ExchangeFailed, complete
 from learners.peers.worker import make_transport
 from learners.reducers.rules import Mean
+from learners.runtime.devices import check_reserved_gpu
 from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import Capabilities, GroupSpec
 

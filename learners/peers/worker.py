@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from learners.attacks import Equivocate
-from learners.batches import gathered
+from learners.data.batches import gathered
 from learners.learner import LARGE, TorchLearner
 from learners.peers.adapters import Adapter, adapt, copy_gradient
 from learners.peers.agreement import Disagreement

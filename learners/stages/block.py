@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from learners.batches import gathered
+from learners.data.batches import gathered
 from learners.stages.links import Links
 from learners.stages.optimizer import StageOptimizer
 from learners.stages.stage import Message, Pass, Stage

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from learners.environment import deterministic_torch
 from learners.learner import TorchLearner
+from learners.runtime.environment import deterministic_torch
 from learners.stages import partition
 from learners.stages.checks import check_local_loss, compare_gradients
 from learners.stages.heads import head_shape

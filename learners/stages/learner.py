@@ -9,13 +9,13 @@ from typing import Any, Literal
 
 import torch
 
-from learners.devices import describe_device
-from learners.environment import deterministic_torch
 from learners.networks import build_network, on_available_device, on_cpu, wants_gpu
 from learners.peers.capabilities import interface_address
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
-from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
+from learners.replica.pretrained import load_pretrained
+from learners.runtime.devices import describe_device
+from learners.runtime.environment import deterministic_torch
 from learners.stages.block import BlockRunner
 from learners.stages.links import Links, TcpLinks
 from learners.stages.optimizer import StageOptimizer, State

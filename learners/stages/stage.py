@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
-from learners.inputs import to_tensors
+from learners.data.inputs import to_tensors
 from learners.networks import loss_terms, seeded_rng
 from learners.protocols import Model
 from learners.stages import partition, threshold

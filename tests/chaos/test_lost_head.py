@@ -14,7 +14,7 @@ import pytest
 
 import workflow
 from tests.support.runs import SMALL, with_numpy_learner
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow

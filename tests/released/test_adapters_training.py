@@ -11,6 +11,7 @@ from learners.peers.learner import PeerLearner
 from learners.reducers.averager import Averager
 from learners.reducers.checked import CheckedReducer
 
+from benchmarks.simulators.peers import together
 from learners.autoencoder import PointCloudVAE
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
@@ -18,7 +19,6 @@ from learners.peers import chunks, distributed
 from learners.reducers import mean, median
 from learners.reducers.compression import CompressingReducer, HardThreshold
 from learners.reducers.reducer import Reducer
-from learners.testing.peers import together
 from tests.support.blocks import use_stepwise_loop
 from workflow import adding, checking, links, reducing
 from workflow.averaging import Ring

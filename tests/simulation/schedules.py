@@ -25,10 +25,11 @@ from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
 from workflow.digests import digest_of_weights
-from workflow.driver import snapshot, sources
+from workflow.driver.checkpoints import snapshot
 from workflow.driver.folder import make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
+from workflow.driver.source import sources
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal
 from workflow.training.planners import data_parallel

@@ -19,7 +19,7 @@ from tests.simulation.schedules import (
     execute,
 )
 from workflow.driver import summary
-from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.replay.batch_scheduler import BatchScheduler
 
 SCHEDULES, BATCH = 300, 50
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from unittest import mock
 
 from workflow.config.loader import read_config
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import make_run
 from workflow.state.checkpoint import list_checkpoints
 from workflow.training.planners import data_parallel

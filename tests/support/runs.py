@@ -12,7 +12,7 @@ import yaml
 
 from workflow.config.loader import Config, read_config
 from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.state.journal import read_journal
 from workflow.training import stragglers

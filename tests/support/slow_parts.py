@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 
 from learners.replay_policies import Uniform
-from workflow.driver.sources import open_stream
+from workflow.driver.source.sources import open_stream
 
 SECONDS = 0.2
 

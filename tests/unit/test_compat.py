@@ -22,10 +22,10 @@ from workflow import compat, plugins
 from workflow.compat.keywords import accept_old_keywords, batch_size_method
 from workflow.compat.saved_config import read_saved
 from workflow.config.loader import dump_config
-from workflow.driver import resume
-from workflow.driver.plan import plan
+from workflow.driver.checkpoints import resume
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
-from workflow.training.validation import Validator
+from workflow.training.validation.validator import Validator
 
 ROOT = Path(__file__).parents[2]
 
@@ -55,8 +55,8 @@ def test_every_old_name_is_the_current_object():
 
 def test_old_and_new_paths_share_one_module():
     module = import_module("workflow.exam")
-    assert module is import_module("workflow.training.validation")
-    assert module.__spec__.name == "workflow.training.validation"
+    assert module is import_module("workflow.training.validation.validator")
+    assert module.__spec__.name == "workflow.training.validation.validator"
     assert not hasattr(module, "Missing")
 
 

@@ -342,7 +342,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _launch(options: argparse.Namespace) -> dict[str, Any]:
     from workflow.cli import console
-    from workflow.driver import resume
+    from workflow.driver.checkpoints import resume
     from workflow.driver.launch import continue_run, launch
 
     config, overrides, saved = options.config, list(options.overrides), None
@@ -392,7 +392,7 @@ def _simulate(options: argparse.Namespace) -> int:
 
 
 def _record(options: argparse.Namespace) -> int:
-    from workflow.driver.recorder import record
+    from workflow.driver.source.recorder import record
 
     ended = record(
         options.source,
@@ -442,7 +442,7 @@ def _join(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     from workflow.cli import console
-    from workflow.driver.dry_run import Sizes, dry_run
+    from workflow.driver.checks.dry_run import Sizes, dry_run
     from workflow.driver.launch import load_plan
 
     built, sizes = load_plan(options.config, *options.overrides), Sizes()

@@ -22,9 +22,9 @@ from workflow import streams
 from workflow.averaging.schemes import describe_hardware
 from workflow.config.loader import Config
 from workflow.diagnosis.report import stored_diagnosis
-from workflow.driver.dry_run import Sizes
-from workflow.driver.peak import estimate, estimate_peak, iteration_bytes
-from workflow.driver.plan import Plan
+from workflow.driver.checks.dry_run import Sizes
+from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
+from workflow.driver.planning.plan import Plan
 from workflow.errors import CheckpointError, DataError
 from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard

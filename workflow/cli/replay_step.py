@@ -15,9 +15,9 @@ from pathlib import Path
 
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
-from workflow.driver import resume
-from workflow.driver.plan import plan
-from workflow.driver.recorder_main import archive_path
+from workflow.driver.checkpoints import resume
+from workflow.driver.planning.plan import plan
+from workflow.driver.source.recorder_main import archive_path
 from workflow.errors import CheckpointError, ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.step_log import StepLog, read_step_log

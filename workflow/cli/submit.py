@@ -141,7 +141,7 @@ def _check(options: argparse.Namespace) -> None:
     """Find mistakes before the job waits in a queue."""
     if options.no_check:
         return
-    from workflow.driver.dry_run import dry_run
+    from workflow.driver.checks.dry_run import dry_run
     from workflow.driver.launch import load_plan
 
     try:
@@ -153,7 +153,7 @@ def _check(options: argparse.Namespace) -> None:
 
 
 def _finished(options: argparse.Namespace, config: Config, folder: Path) -> bool:
-    from workflow.driver.continuation import finished_summary
+    from workflow.driver.checkpoints.continuation import finished_summary
 
     finished = options.continued and finished_summary(folder, config) is not None
     if finished:
@@ -164,7 +164,7 @@ def _finished(options: argparse.Namespace, config: Config, folder: Path) -> bool
 @contextmanager
 def _job_folder(folder: Path, config: Config, *, continued: bool) -> Iterator[None]:
     """Prepare the run folder for a submission, and remove a new one if that is rejected."""
-    from workflow.driver.continuation import check_folder
+    from workflow.driver.checkpoints.continuation import check_folder
 
     check_folder(folder)
     if run_file(folder).exists() and not continued:

@@ -1,8 +1,8 @@
 """Load and validate the config of a run.
 
 Loading parses the YAML, translates old keys, applies overrides such as `learners.count=4`,
-resolves paths and validates the result. Plug-ins remain plain mappings until `workflow.driver.plan`
-builds them.
+resolves paths and validates the result. Plug-ins remain plain mappings until
+`workflow.driver.planning.plan` builds them.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from workflow.dataset.exchange import BatchExchange
 from workflow.errors import PayloadLost
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.counters import StepCounters
+from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.types import Batch
 
 

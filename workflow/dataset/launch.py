@@ -17,7 +17,7 @@ from workflow import plugins
 from workflow.config.loader import Config, load_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.launch import ConfigLike, PathLike
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.utils.processes import PYTHON, python_environment
 

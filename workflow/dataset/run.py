@@ -20,12 +20,13 @@ from workflow.dataset.state import (
     StateRequests,
     unread_steps,
 )
-from workflow.driver import resume, sources
-from workflow.driver.bottleneck import BottleneckMeter
+from workflow.driver.checkpoints import resume
 from workflow.driver.conclusion import DRAIN_S
 from workflow.driver.factory import ActorFactory
-from workflow.driver.plan import Plan
+from workflow.driver.monitoring.bottleneck import BottleneckMeter
+from workflow.driver.planning.plan import Plan
 from workflow.driver.run import BaseRun
+from workflow.driver.source import sources
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER
 from workflow.types import Array, Batch, Sample

@@ -34,9 +34,9 @@ from typing import Any
 from workflow.dataset.run import DatasetRun
 from workflow.dataset.shared_reply import SharedReply
 from workflow.dataset.state import read_state
+from workflow.driver.checkpoints.resume import LoadedCheckpoint, copy_run
 from workflow.driver.launch import load_plan
-from workflow.driver.plan import Plan
-from workflow.driver.resume import LoadedCheckpoint, copy_run
+from workflow.driver.planning.plan import Plan
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.liveness import read_summary
 from workflow.utils.messages import Arrays, Channel

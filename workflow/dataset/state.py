@@ -15,10 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from workflow.dataset.exchange import BatchExchange
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.snapshot import (
+    DataSnapshot,
+    SnapshotWriter,
+    batch_to_arrays,
+    with_prefixes,
+)
 from workflow.driver.context import DataContext
-from workflow.driver.plan import Plan
-from workflow.driver.snapshot import DataSnapshot, SnapshotWriter, batch_to_arrays, with_prefixes
+from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError
 from workflow.state.checkpoint import FOLDER, ResumeState, list_checkpoints, write_checkpoint
 from workflow.types import Array

@@ -9,8 +9,9 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-from workflow.driver import ending, summary
-from workflow.driver.checkpointer import Checkpointer
+from workflow.driver import summary
+from workflow.driver.checkpoints import ending
+from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.driver.context import RunContext
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle
 

@@ -7,22 +7,22 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow.config.loader import Config
-from workflow.driver.plan import Plan
-from workflow.driver.recording import Recorders
-from workflow.driver.sources import Source
+from workflow.driver.planning.plan import Plan
+from workflow.driver.source.recording import Recorders
+from workflow.driver.source.sources import Source
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.runtime.dispatcher import Dispatcher, RestartBudget
 from workflow.runtime.executor import Executor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
-from workflow.training.batch_scheduler import BatchScheduler
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.protocols import ModelTrainer, Trainer
-from workflow.training.validation import Validator
+from workflow.training.replay.batch_scheduler import BatchScheduler
+from workflow.training.validation.validator import Validator
 
 
 class Meter(Protocol):
-    """The time that each stage takes; implemented by `workflow.driver.bottleneck`."""
+    """The time that each stage takes; implemented by `workflow.driver.monitoring.bottleneck`."""
 
     earlier: Mapping[str, float]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from workflow.config.loader import Config
-from workflow.driver.resume import LoadedCheckpoint
+from workflow.driver.checkpoints.resume import LoadedCheckpoint
 from workflow.ensemble.adaptive import LOSS
 from workflow.ensemble.history import REWIND, journal_path, read_history
 from workflow.errors import CheckpointError

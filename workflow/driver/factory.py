@@ -13,9 +13,9 @@ from typing import Any
 
 from workflow import plugins
 from workflow.averaging.traits import Division, ReducerSettings, RuleTraits
-from workflow.driver.adapters import learner_options
-from workflow.driver.plan import Plan
-from workflow.driver.sources import secondary_reader
+from workflow.driver.planning.adapters import learner_options
+from workflow.driver.planning.plan import Plan
+from workflow.driver.source.sources import secondary_reader
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
 from workflow.ingest.cursor import MakeReader
@@ -31,7 +31,7 @@ from workflow.runtime.executor import (
     InlineExecutor,
     actor_index,
 )
-from workflow.training.shard_server import ShardServer
+from workflow.training.replay.shard_server import ShardServer
 
 SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
 WORKER = "learners.peers.worker"

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import dump_config
-from workflow.driver.plan import Plan
+from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.journal import encode
 from workflow.utils.files import dated_path

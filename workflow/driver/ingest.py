@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 
 from workflow.driver.factory import ActorFactory, stores_frames
-from workflow.driver.plan import Plan
-from workflow.driver.sources import MemberSource, Source
+from workflow.driver.planning.plan import Plan
+from workflow.driver.source.sources import MemberSource, Source
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
 from workflow.ingest.coordinator import IngestCoordinator

@@ -10,10 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import Config, load_config
-from workflow.driver import continuation
+from workflow.driver.checkpoints import continuation
+from workflow.driver.checkpoints.resume import (
+    LoadedCheckpoint,
+    check_compatible,
+    find,
+    prepare_folder,
+)
 from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import Plan, plan
-from workflow.driver.resume import LoadedCheckpoint, check_compatible, find, prepare_folder
+from workflow.driver.planning.plan import Plan, plan
 from workflow.driver.run import make_run
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed

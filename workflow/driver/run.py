@@ -19,19 +19,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.driver import catch_up, ending, ensembles, recording, resume, sources, summary
-from workflow.driver.bottleneck import BottleneckMeter
-from workflow.driver.caches import CacheStarter
-from workflow.driver.checkpointer import Checkpointer
+from workflow.driver import ensembles, summary
+from workflow.driver.checkpoints import catch_up, ending, resume
+from workflow.driver.checkpoints.checkpointer import Checkpointer
+from workflow.driver.checkpoints.divergence import find_divergence
+from workflow.driver.checkpoints.snapshot import LOADS_STATE, SnapshotWriter
 from workflow.driver.conclusion import Conclusion
-from workflow.driver.divergence import find_divergence
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.ingest import build_ingest
-from workflow.driver.plan import Plan
+from workflow.driver.monitoring.bottleneck import BottleneckMeter
+from workflow.driver.monitoring.caches import CacheStarter
+from workflow.driver.monitoring.telemetry import Telemetry, start_telemetry
+from workflow.driver.planning.plan import Plan
 from workflow.driver.scaling import Scaler
-from workflow.driver.snapshot import LOADS_STATE, SnapshotWriter
-from workflow.driver.source_restarts import SourceSupervisor
-from workflow.driver.telemetry import Telemetry, start_telemetry
+from workflow.driver.source import recording, sources
+from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.driver.training import build_trainer
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.garbage import collection_paused, existing_objects_frozen
@@ -50,11 +52,11 @@ from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import Heartbeat
 from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import BatchScheduler
-from workflow.training.pacing import make_pacing
-from workflow.training.previews import predicted_fields
 from workflow.training.protocols import ModelTrainer, Trainer
-from workflow.training.validation import Validator
+from workflow.training.replay.batch_scheduler import BatchScheduler
+from workflow.training.replay.pacing import make_pacing
+from workflow.training.validation.previews import predicted_fields
+from workflow.training.validation.validator import Validator
 from workflow.types import StreamState
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity

@@ -6,7 +6,7 @@ import math
 import time
 from pathlib import Path
 
-from workflow.driver.plan import Plan
+from workflow.driver.planning.plan import Plan
 from workflow.plugins import MAX_REPEATS
 from workflow.runtime.executor import actor_index
 from workflow.state.scale_request import LearnerRange

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from workflow import plugins
-from workflow.driver.adapters import learner_options
-from workflow.driver.plan import Plan
+from workflow.driver.planning.adapters import learner_options
+from workflow.driver.planning.plan import Plan
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
-from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.engine import StepEngine
 from workflow.training.group import RankGroup
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.pipeline import PipelinePlanner
+from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageStates
 from workflow.types import Batch
 

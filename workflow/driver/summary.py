@@ -19,7 +19,7 @@ from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
-from workflow.training.learner_group import LearnerMember
+from workflow.training.membership.learner_group import LearnerMember
 from workflow.types import Key, StreamState
 
 log = logging.getLogger(__name__)
@@ -143,7 +143,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
 
 
 def _best(run: DataContext) -> dict[str, Any] | None:
-    """Return the ranking in the newest checkpoint; see `workflow.driver.best_checkpoint`."""
+    """Return the ranking in the newest checkpoint; see `BestCheckpoint`."""
     for path in list_checkpoints(run.folder):
         with suppress(CheckpointError):
             return read_metadata(path).get(BEST)

@@ -8,16 +8,15 @@ from workflow import plugins
 from workflow.averaging import Cheapest, Direct
 from workflow.averaging.traits import Division, RuleTraits
 from workflow.driver.factory import ActorFactory
-from workflow.driver.plan import Plan, accepts_count
+from workflow.driver.planning.plan import Plan, accepts_count
 from workflow.driver.stages import build_pipeline
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.carried import CarriedState
 from workflow.training.engine import StepEngine
 from workflow.training.group import RankGroup
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.data_parallel import DataParallelPlanner
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
@@ -25,6 +24,7 @@ from workflow.training.planners.trust import Trust
 from workflow.training.planners.votes import VotePlanner
 from workflow.training.protocols import ModelTrainer
 from workflow.training.reducer_group import ReducerGroup
+from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.voting import Compare, VoteCoordinator
 
 

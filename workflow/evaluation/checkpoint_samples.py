@@ -10,7 +10,7 @@ from pathlib import Path
 from workflow.errors import CheckpointError, ConfigError
 from workflow.state.checkpoint import read_samples
 from workflow.stored import fetched, is_intact
-from workflow.training.held_out import HeldOutWindows
+from workflow.training.validation.held_out import HeldOutWindows
 from workflow.types import Array, Box, Sample
 
 

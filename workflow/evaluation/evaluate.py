@@ -16,7 +16,7 @@ from pathlib import Path
 
 from workflow import plugins, ragged, streams
 from workflow.config.loader import Config, read_config
-from workflow.driver.adapters import build_chain
+from workflow.driver.planning.adapters import build_chain
 from workflow.errors import ConfigError, DataError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from workflow import plugins
 from workflow.config.loader import Config
-from workflow.driver.chain_defaults import build_model
+from workflow.driver.planning.chain_defaults import build_model
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.ingest import chain as chains

@@ -111,11 +111,11 @@ class ProducerProcess(_EpochProcess):
         self.epoch += 1
         self.path.parent.mkdir(parents=True, exist_ok=True)
         arguments = ["--stream", str(self.path), "--readers", str(self._readers)]
-        self._start("workflow.driver.producer_main", arguments)
+        self._start("workflow.driver.source.producer_main", arguments)
 
 
 class RecorderProcess(_EpochProcess):
-    """Records one restart generation of a stream. See `workflow.driver.recorder_main`."""
+    """Records one restart generation of a stream. See `workflow.driver.source.recorder_main`."""
 
     def __init__(self, folder: Path, partner: str) -> None:
         super().__init__(folder)
@@ -126,5 +126,5 @@ class RecorderProcess(_EpochProcess):
         """Start or restart the recorder."""
         self.epoch = epoch
         self._start(
-            "workflow.driver.recorder_main", ["--stream", stream, "--partner", self._partner]
+            "workflow.driver.source.recorder_main", ["--stream", stream, "--partner", self._partner]
         )

@@ -13,8 +13,8 @@ from workflow.averaging.blocks import Block
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import object_exists
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.learner_registry import WeightShards
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.membership.learner_registry import WeightShards
 from workflow.training.protocols import Load
 from workflow.types import Array
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.replay.batch_scheduler import BatchScheduler
 
 
 class StepCounters:

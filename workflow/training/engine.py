@@ -18,12 +18,12 @@ from typing import Any
 from workflow.config.loader import Config
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
-from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.block_errors import BlockErrors
 from workflow.training.group import RankGroup, Replies, Request
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.membership.provisional import Provisional
 from workflow.training.protocols import Auxiliaries, Planner, Review, StepResult
-from workflow.training.provisional import Provisional
+from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.step_recorder import STORE_SHARE, StepRecorder
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError, DataError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other ranks to give up, after one has timed out
 REDUCER_GRACE_S = 0.25  # the same if only reducers are missing, which cost little to leave out

@@ -8,9 +8,9 @@ from typing import Any, Protocol
 
 from workflow.errors import BillowError
 from workflow.runtime.executor import ActorHandle
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.group import Replies, Request
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.types import Array
 
 Load = Callable[[str], Mapping[str, Array]]  # returns a checkpoint's named arrays, or none

@@ -13,7 +13,7 @@ from typing import Any
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_exists
-from workflow.training.learner_group import LearnerGroup, LearnerMember
+from workflow.training.membership.learner_group import LearnerGroup, LearnerMember
 from workflow.types import Array
 
 EVALUATOR = "evaluator"

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from workflow.state.ledger import Ledger
-from workflow.training.shard_work import PreparedStep, SampleUse
+from workflow.training.replay.shard_work import PreparedStep, SampleUse
 
 MIN_STEP_BYTES = 2**14  # charged for a step's references and manifests
 

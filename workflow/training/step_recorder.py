@@ -9,9 +9,9 @@ from collections.abc import Callable
 from workflow.errors import NonFiniteLoss, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.journal import REPEAT
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.counters import StepCounters
 from workflow.training.protocols import StepResult
+from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.step_history import StepHistory, StepRecord
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ import yaml
 import billow
 from tests.support.foreign_series import write_series
 from workflow.cli.app import main
-from workflow.driver import dry_run
+from workflow.driver.checks import dry_run
 from workflow.driver.launch import load_plan
 from workflow.evaluation.evaluate import find_trained_run, make_samples
 from workflow.inference.source import Source

@@ -45,7 +45,7 @@ def config(tmp_path, monkeypatch, stage):
         for step in range(60):
             writer.write(step, {"u": np.arange(8.0) + step})
     if stage == "transfer":
-        monkeypatch.setattr("workflow.driver.sources.open_stream", open_slow_stream)
+        monkeypatch.setattr("workflow.driver.source.sources.open_stream", open_slow_stream)
     if stage == "transforms":
         chain.insert(0, {"use": "tests.support.slow_stage:Slow", "seconds": SECONDS})
     if stage == "batches":

@@ -11,8 +11,9 @@ import billow
 from benchmarks.faults.mean_learner import Learner
 from learners.replay import Shard
 from transforms.normalise import RunningNormaliser
-from workflow.driver import launch, resume
-from workflow.driver.best_checkpoint import BestCheckpoint
+from workflow.driver import launch
+from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint
 from workflow.driver.run import Run
 from workflow.errors import DataError
 from workflow.state.ledger import Ledger

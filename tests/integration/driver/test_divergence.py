@@ -9,7 +9,7 @@ import pytest
 import billow
 from tests.support.user_code import HERE, wave_config
 from workflow.cli import main
-from workflow.driver.checkpointer import Checkpointer
+from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.monitor.report_html import render_report
 from workflow.page.state import PageState
 from workflow.state.checkpoint import list_checkpoints

@@ -11,8 +11,8 @@ from learners.replay import Shard
 from tests.support.runs import run_in
 from workflow import stored
 from workflow.state import ledger
-from workflow.training.replay_shards import OFTEN
-from workflow.training.shard_server import ShardServer
+from workflow.training.replay.replay_shards import OFTEN
+from workflow.training.replay.shard_server import ShardServer
 
 OUTPUTS, HELD = 240, 16
 CONFIG = {

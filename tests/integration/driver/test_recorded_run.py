@@ -9,8 +9,8 @@ from tests.support import stream_kit as kit
 from tests.support.runs import SMALL, small_config
 from workflow import streams
 from workflow.driver.folder import describe_run
-from workflow.driver.plan import plan
-from workflow.driver.recording import SubprocessRecorders, make_recorders
+from workflow.driver.planning.plan import plan
+from workflow.driver.source.recording import SubprocessRecorders, make_recorders
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.sst.contact import Contact
 from workflow.types import StreamState

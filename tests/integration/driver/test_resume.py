@@ -18,7 +18,7 @@ from learners.replay import Shard
 from tests.support.interrupted_run import strike
 from tests.support.runs import SMALL, run_in
 from workflow.cli.app import main
-from workflow.driver.resume import WENT_BY, find, prepare_folder
+from workflow.driver.checkpoints.resume import WENT_BY, find, prepare_folder
 from workflow.errors import DataError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import Journal, read_journal

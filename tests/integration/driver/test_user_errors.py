@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import billow
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.errors import RunFailed
 
 NEXT = {"use": "transforms.fields:NextStep", "records": ["u"]}

@@ -17,7 +17,7 @@ from tests.integration.driver.test_checkpoint_safety import fail_once, names
 from tests.support.large_frames import write_config
 from tests.support.runs import run_in
 from workflow.cli import main
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.errors import CheckpointError, ClusterLost, NodeLost, QuorumError, StreamError
 from workflow.runtime.executor import InlineExecutor
 from workflow.state import frame_files, frame_writer
@@ -241,7 +241,7 @@ def test_steps_that_a_live_stream_cannot_repeat_are_added(train, whole, monkeypa
     done = train()
     step = done.summary["checkpoint"]["step"]
     assert step > 4
-    monkeypatch.setattr("workflow.driver.catch_up.CatchUp.remain", lambda self: False)
+    monkeypatch.setattr("workflow.driver.checkpoints.catch_up.CatchUp.remain", lambda self: False)
     summary = billow.resume(done.folder, inline=True).summary
     assert summary["training_steps"] == whole.summary["training_steps"] + step - 4
     assert [e["step"] for e in done.events("reduce/update")] == [*range(summary["training_steps"])]

@@ -8,7 +8,7 @@ from tests.support.blocks import use_long_blocks
 from workflow.errors import NodeLost
 from workflow.state.journal import read_journal
 from workflow.training import step_history
-from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.replay.batch_scheduler import BatchScheduler
 
 SHORT = "limits.max_steps=14", "replay.batches_per_sample=8"
 

@@ -13,7 +13,7 @@ import billow
 from learners.supervised import Supervised
 from tests.support import generators
 from transforms.fields import NextStep
-from workflow.driver.dry_run import dry_run
+from workflow.driver.checks.dry_run import dry_run
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run

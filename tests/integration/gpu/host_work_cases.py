@@ -7,14 +7,14 @@ import pytest
 import torch
 from torch import nn
 
-from learners.batches import gathered
+from learners.data.batches import gathered
 from learners.learner import TorchLearner
 from learners.optimizers import SGD, Adam
 from tests.integration.gpu.cases import Group, batch, supervised
 from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
 from workflow import stored
-from workflow.driver.adapters import learner_options
+from workflow.driver.planning.adapters import learner_options
 from workflow.recipes import BatchRecipe, RawSamples
 
 

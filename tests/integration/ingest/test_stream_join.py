@@ -15,9 +15,9 @@ from tests.support import secondary_stream_kit as kit
 from tests.support import stream_kit
 from workflow import plugins, streams
 from workflow.config.loader import validate
-from workflow.driver import sources
 from workflow.driver.factory import ActorFactory
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
+from workflow.driver.source import sources
 from workflow.ingest import chain as chains
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget

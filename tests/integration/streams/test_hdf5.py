@@ -22,7 +22,7 @@ from tests.support import stream_kit as kit
 from tests.support.runs import SMALL, small_config
 from transforms.spectrum import LogSpectrum
 from workflow import plugins, streams
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.ingest import chain as chains
 from workflow.streams.hdf5 import client

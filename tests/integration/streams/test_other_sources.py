@@ -16,7 +16,7 @@ import pytest
 from producers.recording import Recording
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.driver.recorder import record
+from workflow.driver.source.recorder import record
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamError, StreamTimeout
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.files.series import detect_contact_engine, detect_engine, list_series_files

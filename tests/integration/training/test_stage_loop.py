@@ -12,9 +12,9 @@ import billow
 from learners.replay import Shard
 from tests.support.runs import run_in, small_config
 from workflow.config.examples import EXAMPLES_FOLDER
-from workflow.driver import resume
-from workflow.driver.dry_run import dry_run
-from workflow.driver.plan import plan
+from workflow.driver.checkpoints import resume
+from workflow.driver.checks.dry_run import dry_run
+from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.errors import ConfigError, PayloadLost
 from workflow.runtime.executor import _Raised

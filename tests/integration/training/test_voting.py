@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.faulty_learners import Conspiring
 from workflow.errors import ConfigError, NodeLost
-from workflow.training.learner_group import LearnerMember
+from workflow.training.membership.learner_group import LearnerMember
 
 VOTES = ("learners.count=3", "replay.parts=1", "reducer.redundancy=3", "reducer.quorum=1")
 SHORT = "source.producer.last_step=40"

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from learners.testing.averaging import SimulatedPeers
-from learners.testing.voting import StepFaults
+from benchmarks.simulators.averaging import SimulatedPeers
+from benchmarks.simulators.voting import StepFaults
 from workflow.averaging import Cheapest, Direct, Grid, Mesh, Ring
 from workflow.averaging.cycles import longest_cycle
 from workflow.averaging.grid import (

@@ -13,9 +13,9 @@ from workflow.config import reference
 from workflow.config.loader import Config, load_config
 from workflow.config.template import TEMPLATE
 from workflow.driver.folder import describe_run
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
-from workflow.training.pacing import check_pacing, make_pacing
+from workflow.training.replay.pacing import check_pacing, make_pacing
 
 ROOT = Path(__file__).parents[3]
 

@@ -9,7 +9,7 @@ import yaml
 from benchmarks.streaming import stream_case
 from workflow.config.loader import Config, read_config, validate
 from workflow.config.template import TEMPLATE
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.runtime.ray_executor import required_gpus
 

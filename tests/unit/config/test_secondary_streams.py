@@ -7,9 +7,9 @@ import yaml
 
 from workflow.config.loader import read_config
 from workflow.config.template import TEMPLATE
-from workflow.driver.peak import estimate
-from workflow.driver.plan import plan
-from workflow.driver.sources import secondary_reader
+from workflow.driver.checks.peak import estimate
+from workflow.driver.planning.plan import plan
+from workflow.driver.source.sources import secondary_reader
 from workflow.errors import ConfigError
 from workflow.ingest.secondary_actor import match_boxes
 from workflow.streams.files.series import list_series_files

@@ -11,8 +11,8 @@ from producers.radiation import Radiation
 from producers.recording import Recording
 from workflow import streams
 from workflow.config.loader import read_config
-from workflow.driver.peak import estimate
-from workflow.driver.plan import plan
+from workflow.driver.checks.peak import estimate
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.types import Hosting
 

@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.large_frames import FRAME_BYTES, OUTPUTS, write_config
 from workflow.cli import main
-from workflow.driver.dry_run import Sizes
+from workflow.driver.checks.dry_run import Sizes
+from workflow.driver.checks.peak import estimate_peak
 from workflow.driver.launch import load_plan
-from workflow.driver.peak import estimate_peak
 from workflow.runtime import memory
 
 GIB = 2**30

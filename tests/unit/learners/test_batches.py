@@ -3,8 +3,8 @@
 import numpy as np
 import torch
 
-from learners.batches import gathered
-from learners.inputs import to_tensors
+from learners.data.batches import gathered
+from learners.data.inputs import to_tensors
 from workflow import stored
 from workflow.recipes import BatchRecipe, RawSamples
 from workflow.types import Batch

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.simulators.peers import local_group, together
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.peers import buckets, collective
@@ -18,7 +19,6 @@ from learners.reducers.angles import gram_matrix
 from learners.reducers.reducer import gradient_stats
 from learners.reducers.rules import Mean
 from learners.state.layout import FlatLayout
-from learners.testing.peers import local_group, together
 from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.compat.adapters.on_device import DeviceAllReduce

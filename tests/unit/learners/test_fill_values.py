@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from learners.fill_values import without_fills
+from learners.inference.fill_values import without_fills
 
 NEXT = {"use": "transforms.fields:NextStep"}
 MASK = {"use": "transforms.fields:Mask", "fill_value": 0}

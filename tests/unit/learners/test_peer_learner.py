@@ -6,6 +6,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from benchmarks.simulators.peers import local_group, together
 from learners.peers import chunks, direct
 from learners.peers.overlap import GradientCopier
 from learners.peers.transport import ExchangeFailed
@@ -13,7 +14,6 @@ from learners.reducers import means
 from learners.reducers.angles import cosines
 from learners.reducers.rules import Mean, Median
 from learners.state.layout import FlatLayout
-from learners.testing.peers import local_group, together
 from workflow.averaging.blocks import Block, Contribution, StepReport
 
 GPU = pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU"))

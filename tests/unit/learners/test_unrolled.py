@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import nn
 
-from learners.change_scale import change_scale
+from learners.components.change_scale import change_scale
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.supervised import Supervised

@@ -9,7 +9,7 @@ import sys
 import numpy as np
 import pytest
 
-from workflow.driver import resume
+from workflow.driver.checkpoints import resume
 from workflow.errors import CheckpointError
 from workflow.state import checkpoint
 from workflow.state.checkpoint import (

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from workflow import stored
-from workflow.driver.shard_io import ShardIO
+from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.errors import CheckpointError, NodeLost
 from workflow.runtime.executor import InlineExecutor
 from workflow.state import frame_files

@@ -12,7 +12,7 @@ from producers.recording import Recording
 from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.cli.replay import ReplayPacer
-from workflow.driver.recorder import Recorder
+from workflow.driver.source.recorder import Recorder
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.archive.log import LOG
 from workflow.streams.openpmd.iteration import copy_iteration

@@ -8,8 +8,8 @@ import pytest
 
 from transforms.normalise import RunningNormaliser
 from workflow.scores import crps
-from workflow.training.baselines import make_comparison
-from workflow.training.scoring import Normalisation
+from workflow.training.validation.baselines import make_comparison
+from workflow.training.validation.scoring import Normalisation
 from workflow.types import Box, Sample
 
 METHOD = object  # any callable: a comparison calls only the learner

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from workflow.training.fault_record import LOSS, PROVEN, FaultRecord
+from workflow.training.membership.fault_record import LOSS, PROVEN, FaultRecord
 from workflow.training.planners import pairs
 from workflow.training.planners.links import Findings
 

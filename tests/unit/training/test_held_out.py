@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from transforms.normalise import RunningNormaliser
 from workflow.errors import CheckpointError
-from workflow.training.held_out import HeldOutWindows
+from workflow.training.validation.held_out import HeldOutWindows
 from workflow.types import Box, Sample
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from workflow.errors import ConfigError
-from workflow.training.pacing import Pacing
+from workflow.training.replay.pacing import Pacing
 
 
 def test_every_shard_serves_so_many_batches_for_each_sample_it_takes_in():

@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from workflow.training.rollouts import make_rollout
-from workflow.training.scoring import Normalisation
+from workflow.training.validation.rollouts import make_rollout
+from workflow.training.validation.scoring import Normalisation
 from workflow.types import Box, Sample
 
 STEPS = 4

@@ -3,8 +3,8 @@
 import pytest
 
 from workflow.driver.run import TURN_S
-from workflow.training.pacing import Pacing
-from workflow.training.stall_budget import StallBudget
+from workflow.training.replay.pacing import Pacing
+from workflow.training.replay.stall_budget import StallBudget
 
 
 def simulate(share, *, period, step):

@@ -9,7 +9,7 @@ from workflow.config.schema import ValidationConfig
 from workflow.model_abilities import Draws, Predicts, supports
 from workflow.recipes import Deferred, invoke
 from workflow.runtime.executor import InlineExecutor
-from workflow.training.validation import Validator
+from workflow.training.validation.validator import Validator
 from workflow.types import Box, Sample
 from workflow.windows.steps import count_steps, single_step, step_shapes
 

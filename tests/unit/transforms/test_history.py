@@ -6,7 +6,7 @@ import pytest
 from transforms.history import History
 from transforms.spectrum import LogSpectrum
 from workflow.config.loader import read_config
-from workflow.driver.plan import plan
+from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.evaluation import evaluate
 from workflow.ingest import chain

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from learners.store import SampleStore
+from learners.data.store import SampleStore
 from tests.unit.transforms.test_fields import frame, samples, windows
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, Coarsen, Mask, NextStep, Parameters, Patch

@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from learners.attacks import Constant, NotANumber, SignFlip
-from learners.testing.byzantine import (
+from benchmarks.simulators.byzantine import (
     ByzantineWorker,
     ColludingWorker,
     CrashingWorker,
     ForgingWorker,
     HonestWorker,
 )
-from learners.testing.voting import SimulatedRun, StepFaults
+from benchmarks.simulators.voting import SimulatedRun, StepFaults
+from learners.attacks import Constant, NotANumber, SignFlip
 from workflow.votes.ballots import PROVEN
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Fixed, Redrawn

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from workflow.training.scoring import Terms, WindowLosses
+from workflow.training.validation.scoring import Terms, WindowLosses
 
 
 def mean_losses(told: Mapping[str, Any]) -> Terms:

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from learners.environment import deterministic_torch
 from learners.protocols import Optimizer
 from learners.reducers.compression import sparsify
 from learners.reducers.optimizer_shard import shard_state, step_shard
 from learners.reducers.reducer import Reducer, all_finite, label_by_sender
 from learners.reducers.replica import digest_of_update
+from learners.runtime.environment import deterministic_torch
 from workflow.protocols import Attack, Compression, Rule
 from workflow.types import Array, Gradient, Update
 

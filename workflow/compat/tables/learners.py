@@ -11,6 +11,22 @@ MODULES: dict[str, str] = {
     "learners.losses": "learners.components.losses",
     "learners.restrictions": "learners.state.restrictions",
     "learners.snapshots": "learners.state.snapshots",
+    "learners.batches": "learners.data.batches",
+    "learners.inputs": "learners.data.inputs",
+    "learners.store": "learners.data.store",
+    "learners.environment": "learners.runtime.environment",
+    "learners.devices": "learners.runtime.devices",
+    "learners.compiled": "learners.runtime.compiled",
+    "learners.pretrained": "learners.replica.pretrained",
+    "learners.rollout": "learners.inference.rollout",
+    "learners.trust": "learners.inference.trust",
+    "learners.fill_values": "learners.inference.fill_values",
+    "learners.change_scale": "learners.components.change_scale",
+    "learners.testing.voting": "benchmarks.simulators.voting",
+    "learners.testing.peers": "benchmarks.simulators.peers",
+    "learners.testing.byzantine": "benchmarks.simulators.byzantine",
+    "learners.testing.averaging": "benchmarks.simulators.averaging",
+    "learners.testing": "benchmarks.simulators",
 }
 
 NAMES: dict[str, str] = {

@@ -32,6 +32,16 @@ MODULES: dict[str, str] = {
     "workflow.training.sharded_optimizer": "workflow.compat.adapters.training.sharded_optimizer",
     "workflow.vote": "workflow.training.voting",
     "workflow.voting": "workflow.training.voting",
+    "workflow.training.batch_scheduler": "workflow.training.replay.batch_scheduler",
+    "workflow.training.pacing": "workflow.training.replay.pacing",
+    "workflow.training.stall_budget": "workflow.training.replay.stall_budget",
+    "workflow.training.replay_shards": "workflow.training.replay.replay_shards",
+    "workflow.training.validation": "workflow.training.validation.validator",
+    "workflow.training.baselines": "workflow.training.validation.baselines",
+    "workflow.training.held_out": "workflow.training.validation.held_out",
+    "workflow.training.previews": "workflow.training.validation.previews",
+    "workflow.training.rollouts": "workflow.training.validation.rollouts",
+    "workflow.training.learner_group": "workflow.training.membership.learner_group",
 }
 
 NAMES: dict[str, str] = {

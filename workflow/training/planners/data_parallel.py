@@ -20,9 +20,8 @@ from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList, SharedArgument, actor_index
-from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.group import RankGroup, Replies, Request
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
 from workflow.training.planners.links import LinkTester
@@ -33,6 +32,7 @@ from workflow.training.planners.trust import Roles, Trust
 from workflow.training.planners.votes import VotePlanner
 from workflow.training.protocols import Review, StepResult
 from workflow.training.reducer_group import ReducerGroup
+from workflow.training.replay.batch_scheduler import PreparedStep
 from workflow.training.voting import VoteResult
 
 log = logging.getLogger(__name__)

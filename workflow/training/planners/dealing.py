@@ -10,7 +10,7 @@ from workflow.averaging.blocks import Contribution
 from workflow.ingest import partition
 from workflow.runtime.executor import actor_index
 from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.replay.batch_scheduler import PreparedStep
 
 TRIES = 4  # per micro-batch; limited because the data may be what crashes learners
 

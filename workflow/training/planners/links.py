@@ -15,7 +15,7 @@ from workflow.averaging.blocks import Fault
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, actor_index
 from workflow.training.group import Handshake, Request
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners import pairs
 from workflow.training.planners.handshake import Connector, Survey
 from workflow.training.reducer_group import ReducerGroup

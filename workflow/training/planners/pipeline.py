@@ -29,9 +29,9 @@ from workflow.config.loader import Config
 from workflow.errors import BillowError, CheckpointError, QuorumError
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_index
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.group import Handshake, RankGroup, Replies, Request
 from workflow.training.protocols import Review, StepResult
+from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.stage_group import EVALUATOR, PATIENCE, EvaluatorGroup, StageStates
 from workflow.training.voting import micro_batch_name
 

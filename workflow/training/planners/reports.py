@@ -13,9 +13,9 @@ from workflow.runtime.executor import ActorHandle
 from workflow.state.journal import Journal
 from workflow.training.carried import Observer
 from workflow.training.group import Replies
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.protocols import Review, StepResult
-from workflow.training.shard_work import PreparedStep
+from workflow.training.replay.shard_work import PreparedStep
 from workflow.training.voting import VoteResult
 
 log = logging.getLogger(__name__)

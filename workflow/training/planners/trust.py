@@ -17,7 +17,7 @@ from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.training.group import Replies
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners import pairs
 from workflow.training.planners.disputes import disputing_pairs, first_differences
 from workflow.training.reducer_group import ReducerGroup

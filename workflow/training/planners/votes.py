@@ -13,7 +13,7 @@ from typing import Any
 from workflow.averaging.blocks import Contribution
 from workflow.protocols import Rule
 from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.replay.batch_scheduler import PreparedStep
 from workflow.training.voting import VoteCoordinator, VoteResult, micro_batch_name
 from workflow.votes.manifest import AUDITED
 

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any
 
 from workflow.errors import ConfigError
-from workflow.training.batch_scheduler import PreparedStep
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.shard_server import BatchManifest
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.replay.batch_scheduler import PreparedStep
+from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.voting.step_vote import StepVote
 from workflow.votes.evidence import Evidence
 from workflow.votes.hosts import across_hosts

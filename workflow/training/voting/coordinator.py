@@ -11,9 +11,9 @@ from typing import Any
 from workflow.errors import PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
-from workflow.training.batch_scheduler import PreparedStep
-from workflow.training.error_reproducer import was_raised
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.error_reproducer import was_raised
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.replay.batch_scheduler import PreparedStep
 from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.training.voting.approximate import ApproximateVoting, Compare
 from workflow.training.voting.assignment import GroupAssigner, majority_environment

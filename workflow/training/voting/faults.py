@@ -7,7 +7,7 @@ from collections.abc import Container, Sequence
 
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.voting.step_vote import Pair, StepVote
 from workflow.votes.ballots import BallotFault
 from workflow.votes.evidence import Evidence

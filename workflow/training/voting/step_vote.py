@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from workflow.runtime.executor import ActorFuture
-from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.replay.batch_scheduler import PreparedStep
 from workflow.votes.ballots import BallotFault, BallotReport, Basis
 from workflow.votes.poll import PollStatus, majority
 from workflow.votes.rounds import Task, VotingRound

@@ -8,7 +8,7 @@ import pytest
 import learners.reducers as reducers
 from learners.reducers import Mean, Median, TrimmedMean, mean, median, trimmed_mean
 from learners.reducers.rules import comparators
-from workflow.driver.plan import _rule
+from workflow.driver.planning.plan import _rule
 from workflow.errors import ConfigError, DataError
 
 

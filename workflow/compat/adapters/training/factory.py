@@ -21,11 +21,11 @@ from workflow.compat.adapters.training.aggregation.replicated import (
 from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
 from workflow.compat.adapters.training.sharded_optimizer import ShardedOptimizer
 from workflow.driver.factory import ActorFactory
-from workflow.driver.plan import Plan
+from workflow.driver.planning.plan import Plan
 from workflow.protocols import Weighing
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 
 
 class StepwiseFactory(ActorFactory):

@@ -7,8 +7,8 @@ from typing import Any
 
 from workflow.compat.adapters.training.aggregation.base import UpdateBroadcast, wait_for
 from workflow.errors import NodeLost
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.learner_registry import WeightShards
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.membership.learner_registry import WeightShards
 
 
 class UpdatedLearnerGroup(LearnerGroup):

@@ -18,12 +18,12 @@ from workflow.errors import NodeLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, actor_index
 from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.engine import StepEngine
 from workflow.training.group import RankGroup, Replies
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.votes import VotePlanner
 from workflow.training.protocols import Review, StepResult
+from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.voting import VoteCoordinator
 
 

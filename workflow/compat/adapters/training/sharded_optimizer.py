@@ -23,7 +23,7 @@ from workflow.compat.adapters.training.aggregation.base import (
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.membership.learner_group import LearnerGroup
 from workflow.types import Array
 
 

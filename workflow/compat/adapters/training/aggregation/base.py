@@ -20,7 +20,7 @@ from workflow.runtime.executor import (
     RefList,
     object_exists,
 )
-from workflow.training.learner_registry import WeightShards as WeightShards
+from workflow.training.membership.learner_registry import WeightShards as WeightShards
 from workflow.types import Array, Update
 
 Start = Callable[[str], tuple[ActorHandle, ActorFuture]]

@@ -1,0 +1,1 @@
+"""Store samples, and turn them into the tensors that a model takes."""

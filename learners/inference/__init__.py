@@ -1,0 +1,1 @@
+"""What a `Surrogate` needs to load and run a trained model."""

@@ -1,0 +1,251 @@
+"""A learner's copy of the network and the optimizer: how it is built, saved and restored."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from learners.data.inputs import collated, field_names, to_tensors
+from learners.data.prefetch import DeviceCopy
+from learners.networks import build_network, eval_mode, loss_terms, on_cpu, seeded_rng, wants_gpu
+from learners.protocols import Model, Optimizer
+from learners.reducers.optimizer_shard import merge_shards
+from learners.replica.pretrained import load_pretrained
+from learners.runtime.environment import deterministic_torch, torch_threads
+from learners.state.average import WeightAverage
+from learners.state.buffers import Buffers
+from learners.state.layout import FlatLayout
+from learners.state.restrictions import check_gradients_only
+from learners.state.snapshots import (
+    OPTIMIZER,
+    WEIGHTS,
+    OptimizerState,
+    lazy_weights,
+    load_weights,
+    view_weights,
+    with_weights,
+)
+from workflow import ragged
+from workflow.digests import digest_of
+from workflow.errors import ConfigError
+from workflow.model_abilities import ModelAttributes
+from workflow.protocols import LAST_STEP
+from workflow.types import Array
+
+SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
+
+
+class ModelReplica:
+    """The state of a `learners.learner.TorchLearner`, which documents arguments and attributes."""
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        model: Model,
+        optimizer: Optimizer,
+        seed: int,
+        threads: int,
+        device: str | None,
+        gradients_only: str,
+        ema: float | None,
+        deterministic: bool,
+    ) -> None:
+        self.name = name
+        self._model = on_cpu(model) if device == "cpu" else model
+        self._optimizer_plugin = optimizer
+        self._seed = seed
+        self._threads = threads
+        self._gradients_only = gradients_only
+        self._ema = ema
+        self._deterministic = deterministic
+        # The tail of a flat gradient flags unused parameters and holds the changes of buffers.
+        self._has_tail = not (gradients_only or ModelAttributes(model).gradients_only)
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
+        self._placement = device or ("cuda" if wants_gpu(model) else None)
+        self._reset()
+
+    # ------------------------------------------------------------ construction
+
+    def _reset(self) -> None:
+        """Return to the state before the first step."""
+        self._network = self._build()
+        self._average: WeightAverage | None = None
+        self._updates = 0  # applied so far; fewer than the steps if some were skipped
+        self.device = next(self._network.parameters()).device
+        self.size = 0
+        self.last_step = -1
+        shapes = self._declared_shapes()
+        if not lazy_weights(self._network):
+            self._attach()
+        elif shapes is not None and not ragged.collates(self._model):
+            self.prepare({name: np.zeros((1, *shape)) for name, shape in shapes.items()})
+        else:
+            self._try_optimizer()
+        self._sized_by_data = not self.size
+
+    def _build(self) -> torch.nn.Module:
+        with deterministic_torch(self._threads):
+            network = build_network(self._model, self._seed)
+        pretrained = ModelAttributes(self._model).init_from
+        if pretrained:
+            load_pretrained(network, pretrained)
+        return network.to(self._placement) if self._placement else network
+
+    def _declared_shapes(self) -> dict[str, list[int]] | None:
+        """Return the shapes of a sample's arrays, or None if any depends on the data."""
+        shapes = {}
+        for name, shape in self._model.needs().items():
+            if shape is None or None in shape:
+                return None
+            shapes[name] = [length for length in shape if length is not None]
+        return shapes
+
+    def _try_optimizer(self) -> None:
+        """Report a wrong optimizer now, although lazy layers must wait for the first batch."""
+        names = [name for name, _ in self._network.named_parameters()]
+        self._optimizer_plugin.build({name: torch.nn.Parameter(torch.ones(1, 1)) for name in names})
+
+    def prepare(self, arrays: Mapping[str, Array]) -> None:
+        """Initialise any lazy layers from a batch (samples, ...), so that `size` is known."""
+        if not self.size:
+            self._materialise(self._network, arrays)
+            self._attach()
+
+    def _materialise(self, network: torch.nn.Module, arrays: Mapping[str, Array]) -> None:
+        tensors = self._tensors(arrays, where="lazy layers")
+        if not ragged.is_ragged(arrays):  # learners see different batches, so use only the shapes
+            tensors = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()}
+        with (
+            deterministic_torch(self._threads),
+            seeded_rng(self._seed, self.device),
+            eval_mode(network),
+        ):
+            loss_terms(self._model, network, tensors)
+        still_lazy = lazy_weights(network)
+        if still_lazy:
+            raise ConfigError(
+                f"learners.model: the lazy weight '{still_lazy[0]}' is not used in evaluation, so "
+                "its shape is unknown. Give the layer a size, or remove it."
+            )
+
+    def _attach(self) -> None:
+        """Create everything that depends on the shapes of the weights."""
+        self._parameters = dict(self._network.named_parameters())
+        if self._gradients_only:
+            check_gradients_only(self._gradients_only, self._network, self._optimizer_plugin)
+        self._optimizer = OptimizerState(self._optimizer_plugin, self._parameters)
+        self._buffers = Buffers(self._network)
+        self._average = WeightAverage(self._parameters, self._ema) if self._ema else None
+        self._layout = FlatLayout(
+            self._parameters.values(),
+            flags=self._has_tail,
+            buffer_size=self._buffers.size if self._has_tail else 0,
+        )
+        self._shapes = {WEIGHTS + name: tuple(p.shape) for name, p in self._parameters.items()}
+        self.size = self._layout.size
+
+    # ------------------------------------------------------------ calling the model
+
+    def _tensors(
+        self,
+        arrays: Mapping[str, Array],
+        *,
+        where: str,
+        copies: dict[str, DeviceCopy] | None = None,
+    ) -> dict[str, Tensor]:
+        """Return the model's input tensors; raise DataError if an array is invalid."""
+        where = f"{self.name}, {where}"
+        if ragged.is_ragged(arrays):
+            batch: dict[str, Tensor] = collated(
+                self._model, ragged.split(arrays), where=where, device=self.device
+            )
+            return batch
+        return to_tensors(
+            arrays,
+            self._model.needs(),
+            where=where,
+            device=self.device,
+            masked=field_names(self._model),
+            copies=copies,
+        )
+
+    def _model_kernels(self, *, strict: bool = False) -> AbstractContextManager[None]:
+        """Return the settings under which the model computes."""
+        if self._deterministic or strict or self.device.type != "cuda":
+            return deterministic_torch(self._threads, strict=strict)
+        return torch_threads(self._threads)
+
+    # ------------------------------------------------------------ state
+
+    def state(self, shares: Sequence[Mapping[str, Array]] = ()) -> Mapping[str, Array]:
+        """Copy the "weights/<name>", the "optimizer/<...>" state and any "average/<name>".
+
+        Args:
+            shares: State shards to merge in when the reducers hold the optimizer state.
+        """
+        return {name: array.copy() for name, array in self.view_state(shares).items()}
+
+    def view_state(self, shares: Sequence[Mapping[str, Array]] = ()) -> Mapping[str, Array]:
+        """Like `state`, but the arrays may change with the next step."""
+        counters = {LAST_STEP: np.array(self.last_step, dtype=np.int64)}
+        if self._has_blank_state():
+            return counters
+        skipped = self.last_step + 1 - self._updates
+        if skipped:
+            counters[SKIPPED] = np.array(skipped, dtype=np.int64)
+        state = view_weights(self._network) | self._optimizer.views()
+        if self._average:
+            state |= self._average.views()
+        # Reducers do not know which parameters are frozen, and keep moments for those too.
+        frozen = tuple(
+            f"{OPTIMIZER}{name}/" for name, p in self._parameters.items() if not p.requires_grad
+        )
+        for name, array in merge_shards(shares, self._shapes).items():
+            if not name.startswith(frozen):
+                state[name] = array
+        return state | counters
+
+    def load_state(self, state: Mapping[str, Array]) -> str:
+        """Restore the weights and optimizer state, and return the weights digest.
+
+        Raises:
+            CheckpointError: An array is missing, unknown, non-finite or has the wrong shape. The
+                learner is unchanged.
+        """
+        if self._is_blank(state):
+            self._reset()
+            return self.digest()
+        if not self.size:  # the state gives the lazy layers their shapes
+            self._network = with_weights(self._network, state)
+            self._attach()
+        entries = {name: a for name, a in state.items() if name not in (LAST_STEP, SKIPPED)}
+        optimizer_state = self._optimizer.checked(entries)
+        load_weights(self._network, state)
+        self.last_step = int(state.get(LAST_STEP, -1))
+        self._updates = self.last_step + 1 - int(state.get(SKIPPED, 0))
+        self._optimizer.restart(self._updates)
+        self._optimizer.load(optimizer_state)
+        load_weights(self._network, state)  # the restart may have moved them
+        if self._average:
+            self._average.load(state)
+        return self.digest()
+
+    def digest(self) -> str:
+        """Hash the names, dtypes, shapes and bytes of the parameters and buffers."""
+        return digest_of({} if self._has_blank_state() else view_weights(self._network))
+
+    def _is_blank(self, state: Mapping[str, Array]) -> bool:
+        """Return whether a state stands for the initial weights of a network with lazy layers.
+
+        It holds none, so that it is the same for learners that have and have not seen a batch.
+        """
+        return self._sized_by_data and state.keys() == {LAST_STEP}
+
+    def _has_blank_state(self) -> bool:
+        return self._sized_by_data and self.last_step < 0

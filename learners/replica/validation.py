@@ -1,0 +1,150 @@
+"""The methods of a learner that validation calls. None of them changes what it has learned."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from learners.data.inputs import field_names, to_tensors, without_cloud
+from learners.networks import eval_mode, infer, loss_terms, seeded_rng
+from learners.replica.model_replica import ModelReplica
+from learners.state.buffers import Buffers
+from learners.state.snapshots import with_weights
+from workflow import ragged
+from workflow.model_abilities import Draws, ModelAttributes, Predicts, Reconstructs, supports
+from workflow.scores import EVALUATION_SAMPLES
+from workflow.state.checkpoint import inference_weights
+from workflow.types import Array
+
+log = logging.getLogger(__name__)
+
+
+class ValidatingReplica(ModelReplica):
+    """Evaluates the network, with the moving average of its parameters if there is one."""
+
+    def evaluate_windows(
+        self,
+        windows: Mapping[str, Mapping[str, Array]],
+        state: Mapping[str, Array] | None = None,
+    ) -> Mapping[str, Any]:
+        """Call `evaluate` for each window; see `workflow.protocols.Learner`."""
+        began = time.perf_counter()
+        losses = {}
+        samples = {}
+        for name, arrays in windows.items():  # large ones are gathered on each access
+            losses[name] = self.evaluate(arrays, state)
+            samples[name] = ragged.count_samples(arrays)
+        return {"losses": losses, "rows": samples, "busy_s": time.perf_counter() - began}
+
+    def evaluate(
+        self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
+    ) -> Mapping[str, float]:
+        """Return the loss terms averaged over the samples, without random draws.
+
+        Args:
+            arrays: Normalised arrays of shape (samples, ...).
+            state: Weights to evaluate instead of the learner's own, which are left unchanged.
+        """
+        batches = self._evaluation_batches(arrays)
+        self.prepare(arrays)
+        network = self._network if state is None else self._network_of(state, arrays)
+        sums: dict[str, float] = {}
+        with self._evaluating(network):
+            for count, tensors in batches:
+                terms = infer(partial(loss_terms, self._model, network, tensors))
+                for name, value in terms.items():
+                    sums[name] = sums.get(name, 0.0) + count * value.item()
+        samples = sum(count for count, _ in batches)
+        return {name: value / samples for name, value in sums.items()}
+
+    def _network_of(
+        self, state: Mapping[str, Array], arrays: Mapping[str, Array]
+    ) -> torch.nn.Module:
+        """Return another network, with the weights of a state."""
+        if not self._is_blank(state):
+            return with_weights(self._network, inference_weights(state))
+        network = self._build()
+        self._materialise(network, arrays)
+        return network
+
+    def _evaluation_batches(
+        self, arrays: Mapping[str, Array]
+    ) -> list[tuple[int, dict[str, Tensor]]]:
+        """Return the size and the model's input of each batch of up to `EVALUATION_SAMPLES`."""
+        batches = []
+        if ragged.is_ragged(arrays):
+            samples = ragged.split(arrays)
+            for first in range(0, len(samples), EVALUATION_SAMPLES):
+                part = samples[first : first + EVALUATION_SAMPLES]
+                batches.append((len(part), self._tensors(ragged.join(part), where="evaluation")))
+            return batches
+        tensors = self._tensors(arrays, where="evaluation")
+        count = ragged.count_samples({name: arrays[name] for name in tensors if name in arrays})
+        for first in range(0, count, EVALUATION_SAMPLES):
+            end = min(count, first + EVALUATION_SAMPLES)
+            batches.append((end - first, {name: t[first:end] for name, t in tensors.items()}))
+        return batches
+
+    def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        """Return normalised predictions (samples, ...) by name, or {} if the model makes none.
+
+        Args:
+            arrays: Normalised arrays of shape (samples, ...). Only the model's inputs are required.
+        """
+        model = self._model
+        needs = model.needs()
+        if not supports(model, Predicts):
+            return {}
+        self.prepare(arrays)
+        inputs = ModelAttributes(model).inputs
+        if inputs is not None:
+            needs = {n: shape for n, shape in needs.items() if n in arrays or n in inputs}
+        where = f"{self.name}, prediction"
+        masked = field_names(model)
+        tensors = to_tensors(arrays, needs, where=where, device=self.device, masked=masked)
+        with self._evaluating(self._network):
+            outputs = infer(partial(model.predict, self._network, tensors))
+            return {name: t.detach().float().cpu().numpy().copy() for name, t in outputs.items()}
+
+    def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
+        """Generate particle clouds for a preview; see `workflow.protocols.Imagines`."""
+        try:
+            self.prepare(arrays)
+            return self._generate(self._tensors(arrays, where="model preview"))
+        except Exception as e:  # a failure in model code should only cost the preview
+            log.warning("%s could not generate preview particles: %r", self.name, e)
+            return {"way": f"{type(self._model).__name__} failed to generate particles ({e!r})"}
+
+    def _generate(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Any]:
+        model = self._model
+        cloud = ModelAttributes(model).cloud
+        with self._evaluating(self._network), torch.no_grad():
+            if supports(model, Draws):
+                generator = torch.Generator().manual_seed(0)
+                blind = without_cloud(tensors, cloud)
+                clouds = model.draw(self._network, blind, clouds=1, generator=generator)[:, 0]
+                way = "from radiation alone"
+            elif supports(model, Reconstructs):
+                clouds = model.reconstruct(self._network, tensors)
+                way = "from latents"
+            else:
+                return {"way": f"{type(model).__name__} does not generate particles"}
+        return {"clouds": clouds.cpu().numpy(), "array": cloud, "way": way}
+
+    @contextmanager
+    def _evaluating(self, network: torch.nn.Module) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.enter_context(self._model_kernels())
+            stack.enter_context(seeded_rng(self._seed, self.device))
+            stack.enter_context(eval_mode(network))
+            stack.enter_context(Buffers(network).preserved())
+            if self._average and network is self._network:
+                stack.enter_context(self._average.applied())
+            yield

@@ -1,0 +1,1 @@
+"""Set up PyTorch: devices, determinism and compilation."""

@@ -1,0 +1,379 @@
+"""Take the checkpoints of a run with learners.
+
+A checkpoint is a snapshot of the run's data between two training steps (see
+`workflow.driver.checkpoints.snapshot`), with the state of the reducers and of one learner.
+
+If the best checkpoint is kept, training waits for each comparison. Replay first draws exactly
+`replay.prefetch` steps ahead, so that the validation samples and statistics, and with them the
+result, do not depend on timing.
+
+The weights are written first, and kept if the rest fails. When a run ends, they become a checkpoint
+of their own before anything else is awaited; see `workflow.driver.checkpoints.ending`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from concurrent.futures import wait
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from safetensors import SafetensorError
+
+from workflow.digests import digest_of_weights
+from workflow.driver.checkpoints import divergence, resume
+from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
+from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter, with_prefixes
+from workflow.driver.context import RunContext
+from workflow.driver.planning.plan import Plan
+from workflow.errors import BillowError, CheckpointError, NodeLost
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
+from workflow.state.checkpoint import (
+    BEST,
+    INCOMPLETE,
+    OnlyWeightsSaved,
+    ResumeState,
+    checkpoint_path,
+    write_checkpoint,
+    write_weights,
+)
+from workflow.state.frame_writer import run_here
+from workflow.state.source_facts import WINDOWS
+from workflow.types import Array
+
+log = logging.getLogger(__name__)
+
+WRITE_S = 0.2  # longest wait for a write between two passes of the loop, if training waits for it
+DIGEST = "digest"  # in `waiting`, until the majority's digest is known
+
+
+@dataclass(eq=False, kw_only=True)
+class RunSnapshot(DataSnapshot):
+    """The state of a run at one moment. Its object references may still be pending."""
+
+    weights: Any  # reference to a learner's state
+    request: Any = None  # the call that returns it
+    losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
+    rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
+    facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
+    source: str = ""  # the learner that supplies the weights
+    digest: str = ""  # of the majority's weights; "" if no learner reported one
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weights:
+    """A learner's state, which has the majority's weights, and the statistics that go with it."""
+
+    step: int
+    state: Mapping[str, Array]
+    moments: Mapping[str, Array]
+
+
+class Checkpointer(SnapshotWriter[RunSnapshot]):
+    """Schedules and writes the checkpoints of one run.
+
+    Args:
+        run: The run.
+        resumed: The metadata of the checkpoint that it continues.
+
+    Attributes:
+        best: Ranks the checkpoints, if the best one is kept or decides when to stop.
+        saved_step: The step of the newest weights on disk.
+        frames_in_driver: Whether to write frames without the helpers on the shards' nodes.
+    """
+
+    def __init__(self, run: RunContext, resumed: Mapping[str, Any] | None = None) -> None:
+        super().__init__(run)
+        steps = run.training.steps
+        self._run = run
+        self._every = run.config.learners.checkpoint_every
+        self._taken = steps // self._every
+        self.best: BestCheckpoint | None = None
+        if run.config.validation.keep_best or run.config.validation.patience:
+            self.best = BestCheckpoint(run, resumed or {})
+            if not steps % self._every and self.best.is_new(steps):
+                self._taken -= 1  # a signal stopped the run before the comparison
+        self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
+        self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
+        self._writing_step = steps
+        self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
+        self.saved_step = steps
+        self.frames_in_driver = False
+
+    def due(self) -> bool:
+        return super().due() and self._run.learners.prepared()
+
+    def compares(self) -> bool:
+        """Return whether training must wait for a comparison with the best checkpoint."""
+        return self.best is not None and (self._busy() or self.due())
+
+    def awaits_replay(self) -> bool:
+        """Return whether a due comparison waits for replay to draw ahead."""
+        run = self._run
+        if self.best is None or run.feed.pacing.most or not self.due():
+            return False
+        ahead = run.config.replay.prefetch
+        if len(run.feed.peek(ahead)) == ahead:
+            return False
+        return bool(run.ingest.ready) or not run.ingest.over()
+
+    def turn(self) -> None:
+        if self._writing is not None and self.best:
+            wait([self._writing], WRITE_S)
+        super().turn()
+
+    def save_weights(self, weights: Weights, reference: Any = None) -> None:
+        """Write weights that are newer than any on disk, even during another checkpoint.
+
+        `reference` is their object reference, if learners may yet have to load them.
+        """
+        if self._writing is not None and self._writing_step >= weights.step:
+            wait([self._writing])
+        if weights.step <= self.saved_step:
+            return
+        run = self._run
+        try:
+            path = write_weights(
+                run.folder / "checkpoints",
+                step=weights.step,
+                state=weights.state,
+                moments=weights.moments,
+                facts=self._facts_of(weights),
+            )
+        except CheckpointError as e:
+            self._refuse(e)
+            return
+        self.saved_step = weights.step
+        self._only_weights = weights
+        run.journal.write("checkpoint/weights", value=path.name, step=weights.step)
+        if reference is not None:
+            run.learners.keep(weights.step, self._lasting(reference, weights.state))
+
+    def save_unwritten(self) -> None:
+        """Write the weights of the last checkpoint that was abandoned, if a majority had them."""
+        with suppress(Exception):  # the run has an earlier error to report
+            self.wait()
+        if (snapshot := self._unwritten) is None or snapshot.step <= self.saved_step:
+            return
+        if not (snapshot.digest and self._run.executor.wait([snapshot.request], 0.0)):
+            return
+        state = self._run.executor.fetch(snapshot.weights)
+        if digest_of_weights(state) == snapshot.digest:
+            self.save_weights(Weights(step=snapshot.step, state=state, moments=snapshot.moments))
+
+    def lacks_rest(self) -> bool:
+        """Return whether `save_weights` wrote the newest checkpoint."""
+        return self._only_weights is not None
+
+    def give_up_rest(self, why: str) -> None:
+        """Add the reason, the validation samples and their loss to what `save_weights` wrote."""
+        with suppress(Exception):  # the run has an earlier error to report
+            self.wait()
+        if (weights := self._only_weights) is None:
+            return
+        run = self._run
+        verdict = {}
+        with suppress(Exception):
+            if (source := run.learners.source()) is not None:
+                calls = divergence.request_losses(run, source.node)
+                awaited = {**calls, DIGEST: run.executor.call(source.node, "digest")}
+                results = gather_results(run.executor, awaited, within_s=divergence.FAILED_S)
+                if results[DIGEST] == digest_of_weights(weights.state):
+                    verdict = divergence.checkpoint_verdict(run.executor, calls)
+        with suppress(OnlyWeightsSaved):
+            write_checkpoint(
+                run.folder / "checkpoints",
+                step=weights.step,
+                state=weights.state,
+                moments=weights.moments,
+                facts=self._facts_of(weights) | verdict | {INCOMPLETE: why},
+                keep=run.config.learners.keep_checkpoints,
+                rest=lambda: ResumeState(arrays=with_prefixes({"held_out": run.validator.state()})),
+            )
+        self._only_weights = None
+        log.warning(
+            "Saved the weights of step %d without the replay buffers: %s", weights.step, why
+        )
+
+    def wait(self) -> None:
+        super().wait()
+        if self._verified is not None:  # here, so that it cannot change during a rollback
+            self._run.learners.keep(*self._verified)
+            self._verified = None
+
+    # ------------------------------------------------------------ internals
+
+    def _overdue(self) -> bool:
+        return self._run.training.steps // self._every > self._taken
+
+    def _can_take(self) -> bool:
+        run = self._run
+        if not run.training.between_steps() or not run.learners.able():
+            return False
+        return not (self.awaits_replay() or run.learners.loading())
+
+    def _can_take_final(self) -> bool:
+        return bool(self._run.learners.able())
+
+    def _facts_of(self, weights: Weights) -> dict[str, Any]:
+        ranking = self.best.ranking if self.best else None
+        return (
+            checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
+            | _describe_windows(self._run)
+            | ({BEST: vars(ranking)} if ranking else {})
+        )
+
+    def _lasting(self, reference: Any, state: Mapping[str, Array]) -> Any:
+        """Return a reference that outlives the learner's machine, if the store has room for it."""
+        if self._run.config.cluster.address is not None:
+            with suppress(BillowError):
+                return self._run.executor.keep(state)
+        return reference
+
+    def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
+        run = self._run
+        self._taken = data.step // self._every
+        source = run.learners.source() or run.learners.able()[0]
+        shares = run.training.reducers.shares()
+        arguments = [RefList(shares)] if shares else []
+        request = run.executor.call(source.node, "state", *arguments)
+        snapshot = RunSnapshot(
+            **vars(data),
+            weights=request.reference,
+            request=request,
+            source=source.name,
+            facts=_describe_windows(run),
+            losses=divergence.request_losses(run, source.node),
+        )
+        stopped_early = final and run.status != "ended"
+        if self.best and not stopped_early:
+            snapshot.rivals = self.best.request(source.node)
+        snapshot.nodes = {**data.nodes, **run.training.reducers.state()}
+        snapshot.waiting.add(DIGEST)
+        run.learners.agreed(partial(self._digest_arrived, snapshot))
+        self._expect(snapshot, source.node)
+        for reducer in run.training.reducers.nodes:
+            self._expect(snapshot, reducer, self._timeout_s)
+        return snapshot
+
+    def _digest_arrived(self, snapshot: RunSnapshot, digest: str) -> None:
+        snapshot.digest = digest
+        if digest:
+            self._unwritten = snapshot
+        self._arrived(snapshot, DIGEST)
+
+    def _start_write(self, snapshot: RunSnapshot) -> None:
+        self._writing_step = snapshot.step
+        super()._start_write(snapshot)
+
+    def _failed(self, snapshot: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
+        if snapshot is self._snapshot:
+            self._taken -= 1  # the next one is due at once
+        super()._failed(snapshot, node, error)
+        self._run.learners.lose(node, error)
+        self._run.training.reducers.lose(node, error)
+
+    def _write(self, snapshot: RunSnapshot) -> None:
+        run = self._run
+        began = time.monotonic()
+        self._refused = True
+        try:
+            state = run.executor.fetch(snapshot.weights)
+            digest = digest_of_weights(state)
+            if digest != (snapshot.digest or digest):
+                run.learners.doubt(snapshot.source)
+                raise CheckpointError(
+                    f"The weights of {snapshot.source} differ from those of most learners."
+                )
+            self._verified = snapshot.step, self._lasting(snapshot.weights, state)
+            ranking, model_error = self._rank(snapshot)
+            path = write_checkpoint(
+                run.folder / "checkpoints",
+                step=snapshot.step,
+                state=state,
+                moments=snapshot.moments,
+                facts=checkpoint_metadata(run.plan, digest)
+                | dict(snapshot.facts)
+                | divergence.checkpoint_verdict(run.executor, snapshot.losses)
+                | ({BEST: vars(ranking)} if ranking else {}),
+                keep=run.config.learners.keep_checkpoints,
+                rest=partial(self._rest, snapshot),
+                run_tasks=run_here if self.frames_in_driver else self._shard_io.run,
+            )
+        except OnlyWeightsSaved as e:
+            self._written(snapshot, ranking, state)
+            self._refuse(e)
+            name = checkpoint_path(run.folder, snapshot.step).name
+            run.journal.write("checkpoint/weights", value=name, step=snapshot.step)
+            self._refused = isinstance(e.__cause__, BillowError)  # another attempt may succeed
+            if not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
+                model_error = model_error or e.__cause__
+            if model_error is not None:
+                raise model_error from None
+            return
+        except BillowError as e:
+            self._refuse(e)
+            return
+        self._refused = False
+        self.error = ""
+        self._written(snapshot, ranking, state)
+        run.journal.write(
+            "checkpoint/written",
+            value=path.name,
+            step=snapshot.step,
+            wait_s=snapshot.wait_s,
+            busy_s=time.monotonic() - began,
+            **({BEST: vars(ranking)} if ranking else {}),
+        )
+        if model_error is not None:
+            raise model_error
+
+    def _written(
+        self, snapshot: RunSnapshot, ranking: Ranking | None, state: Mapping[str, Array]
+    ) -> None:
+        if snapshot.step >= self.saved_step:
+            self.saved_step = snapshot.step
+            self._only_weights = None
+        if self._unwritten is snapshot:
+            self._unwritten = None
+        if self.best:
+            self.best.adopt(ranking, snapshot.step, state)
+
+    def _rank(self, snapshot: RunSnapshot) -> tuple[Ranking | None, BaseException | None]:
+        """Return the ranking, and any error in the model, which must not cost the checkpoint."""
+        if self.best is None:
+            return None, None
+        try:
+            return self.best.ranked(snapshot.step, snapshot.rivals), None
+        except NodeLost:
+            raise
+        except Exception as e:
+            return self.best.ranking, e
+
+    def _rest(self, snapshot: RunSnapshot) -> ResumeState:
+        return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
+
+
+def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
+    """Return the metadata needed to use a checkpoint's weights."""
+    return {
+        "weights_digest": digest,
+        "model": repr(plan.model),
+        "optimizer": repr(plan.optimizer),
+        "normaliser": repr(plan.normaliser),
+        "chain": [repr(stage) for stage in plan.chain],
+        "seed": plan.config.seed,
+        "kept": resume.fixed_settings(plan),
+    }
+
+
+def _describe_windows(run: RunContext) -> dict[str, Any]:
+    """Return what inference needs to know of the time windows; see `source_facts`."""
+    if (ordered := run.ingest.in_flight.ordered) is None:
+        return {WINDOWS: {"period": None, "source": None}}
+    windows = ordered.windows
+    return {WINDOWS: {"period": windows.period, "source": vars(windows.description)}}

@@ -1,0 +1,569 @@
+"""Resume a run from a checkpoint: `find`, then `check_compatible`, then `restore`.
+
+A producer started by the run recomputes from its seed, and a file is read from the beginning. In
+both cases the iterations that the checkpoint covers are skipped. An external live stream continues
+as a new restart generation, and what it sent after the checkpoint is counted as lost.
+
+An incomplete checkpoint supplies the weights, and the last complete one the rest. See `catch_up`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from workflow import plugins, ragged, stored
+from workflow.compat import canonical_specs
+from workflow.config.aliases import current_path, old_key
+from workflow.driver.checkpoints.shard_io import ShardIO
+from workflow.driver.context import DataContext, RunContext
+from workflow.driver.folder import make_run_folder
+from workflow.driver.planning.adapters import unwrap_optimizer
+from workflow.driver.planning.plan import Plan
+from workflow.ensemble.checks import design_settings
+from workflow.errors import CheckpointError, ConfigError
+from workflow.ingest import chain as chains
+from workflow.monitor import snapshot_folder, tensorboard
+from workflow.protocols import Normaliser
+from workflow.recipes import BatchRecipe, RawSamples
+from workflow.runtime.executor import Executor
+from workflow.state.checkpoint import (
+    FOLDER,
+    INCOMPLETE,
+    ResumeState,
+    best_step,
+    checkpoint_path,
+    decode_json,
+    list_checkpoints,
+    read_checkpoint,
+    read_newest_valid,
+    read_resume_state,
+    resume_base,
+    retire_checkpoints,
+    verify_checkpoint,
+)
+from workflow.state.frame_files import LostSource
+from workflow.state.journal_reader import events_reversed
+from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
+from workflow.state.liveness import SUMMARY, confirmed_status
+from workflow.types import Array, Batch, Key
+
+log = logging.getLogger(__name__)
+
+FREE = (  # keys of `replay` that may change
+    "batch_size",
+    "replay_fraction",
+    "draw",
+    "batches_per_sample",
+    "stall_budget",
+    "memory_mb",
+    "prefetch",
+)
+FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
+WENT_BY = "sent while no run was reading the stream"
+# Field values that select the behaviour of checkpoints written before the field existed.
+FORMER = (("by", "uniform"), ("outlier", None))
+FLOOR = "transforms.normaliser.floor"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadedCheckpoint:
+    """A checkpoint in memory.
+
+    Attributes:
+        path: The checkpoint folder.
+        state: Model weights and optimizer state.
+        moments: Normalisation statistics.
+        facts: Metadata, including the training step and the settings that must not change.
+        rest: Replay buffers, ledger, stream position and the other state needed to resume.
+        base: The checkpoint that supplied `rest`, if this one is incomplete and has a predecessor.
+    """
+
+    path: Path
+    state: Mapping[str, Array]
+    moments: Mapping[str, Array]
+    facts: Mapping[str, Any]
+    rest: ResumeState
+    base: Path | None = None
+
+    @property
+    def home(self) -> Path:
+        """The run folder."""
+        return self.path.parents[1]
+
+    @property
+    def complete(self) -> bool:
+        """Whether `rest` is of the same step as the weights."""
+        return INCOMPLETE not in self.facts
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The last (restart generation, iteration) that the checkpoint covers."""
+        position = self.rest.plain["position"]
+        return stream_generation(position["stream"]), position["after"]
+
+    def includes(self, key: Key) -> bool:
+        """Return whether a box of the stored ledger had reached replay, or was only read ahead."""
+        position = self.rest.plain["position"]
+        if key.stream == position["stream"] and "ahead" in position:
+            return key.iteration not in position["ahead"]
+        return stream_position(key) <= self.position
+
+    def includes_all(self, stream: str, first: int, last: int) -> bool:
+        """Return whether `includes` holds for all boxes of the iterations `first` to `last`."""
+        position = self.rest.plain["position"]
+        if stream == position["stream"] and "ahead" in position:
+            return not any(first <= iteration <= last for iteration in position["ahead"])
+        return (stream_generation(stream), last) <= self.position
+
+
+def find(place: Path) -> LoadedCheckpoint:
+    """Load the newest checkpoint of a run, skipping damaged ones with a warning."""
+    return read_newest_valid(place, read)
+
+
+def read(path: Path) -> LoadedCheckpoint:
+    """Load a checkpoint with its resume state."""
+    state, moments, facts = read_checkpoint(path)
+    base = resume_base(path) if INCOMPLETE in facts else None
+    if INCOMPLETE in facts and base is None:
+        rest = _before_any_data(facts["kept"]["source.name"])
+    else:
+        rest = read_resume_state(base or path)
+    return LoadedCheckpoint(
+        path=path, state=state, moments=moments, facts=facts, rest=rest, base=base
+    )
+
+
+def _before_any_data(stream: str) -> ResumeState:
+    position = {"stream": stream, "after": -1, "ahead": [], "recent": [], "iterations": 0}
+    return ResumeState(plain={"position": position | {"read_s": 0, "compute_s": 0}, "journal": 0})
+
+
+def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
+    """Prepare and return the folder of a resumed run: the original, or a copy at `out`.
+
+    Temporary files of earlier processes are removed, and their recordings are renamed. With
+    `driver_dead`, the run's lock has shown that a recent heartbeat is not a sign of life.
+
+    Raises:
+        ConfigError: The run is still running and `out` is None, or `out` is unusable.
+        CheckpointError: The checkpoint lacks frames, and would replace a later, intact one.
+    """
+    state = confirmed_status(saved.home) if out is None and not driver_dead else None
+    if state is not None and not state.over:
+        raise ConfigError(
+            f"--resume {saved.home}: the run is still running ({state.why}). Stop it first, or "
+            "pass a new folder with --out."
+        )
+    folder = saved.home
+    if out is not None:
+        folder = make_run_folder(out, "")
+        copy_run(saved, folder)
+    else:
+        _check_worth_returning_to(saved)
+        _clear_folder(saved, folder)
+    return folder
+
+
+def _check_worth_returning_to(saved: LoadedCheckpoint) -> None:
+    """Refuse to discard an intact checkpoint for an earlier one that has lost frames."""
+    found = list_checkpoints(saved.home)
+    later = found[: found.index(saved.path)] if saved.path in found else []
+    if not later or stored.is_intact(saved.rest.arrays.values()):
+        return
+    for path in later:
+        try:
+            verify_checkpoint(path)
+        except CheckpointError:
+            continue
+        raise CheckpointError(
+            f"{saved.path} has missing or damaged frames, and resuming from it here would delete "
+            f"the intact {path.name}. Add --out to resume from it in a new folder, or continue "
+            f"from the newest checkpoint: billow run --resume {saved.home}"
+        )
+
+
+def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
+    """Copy a checkpoint and its run's journal to a new run folder, which then continues it."""
+    for journal in (saved.home / "journal").glob("*.jsonl"):
+        if not journal.name.startswith("recorder-"):
+            shutil.copy(journal, folder / "journal")
+    shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+    if saved.base is not None:
+        shutil.copytree(saved.base, folder / FOLDER / saved.base.name)
+    if (step := best_step(saved.path)) is not None and step != saved.facts["step"]:
+        with suppress(FileNotFoundError, FileExistsError):
+            shutil.copytree(checkpoint_path(saved.home, step), checkpoint_path(folder, step))
+    for name in (snapshot_folder.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
+        if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
+            with suppress(OSError):  # the original may be running
+                shutil.copytree(saved.home / name, folder / name, symlinks=True)
+    _clear_folder(saved, folder)
+
+
+def _clear_folder(saved: LoadedCheckpoint, folder: Path) -> None:
+    """Remove or rename what the run did after the checkpoint."""
+    retire_checkpoints(folder / FOLDER, after=saved.facts["step"])
+    for old in ("stream", "replay"):  # stale
+        shutil.rmtree(folder / old, ignore_errors=True)
+    (folder / SUMMARY).unlink(missing_ok=True)  # the run is no longer finished
+    _set_recordings_aside(folder)
+    for journal in (folder / "journal").glob("producer-*.jsonl"):
+        if int(journal.stem.removeprefix("producer-")) > saved.position[0]:
+            journal.rename(journal.with_suffix(".undone"))  # this generation will be repeated
+
+
+def _set_recordings_aside(folder: Path) -> None:
+    """Rename existing recordings. An archive has one writer, so a resumed run needs new ones."""
+    if not (folder / "recording").exists():
+        return
+    lives = len([*folder.glob("recording-*")]) + 1
+    aside = (folder / "recording").rename(folder / f"recording-{lives}")
+    for journal in (folder / "journal").glob("recorder-*.jsonl"):
+        journal.rename(aside / journal.name)
+
+
+# ---------------------------------------------------------------- compatibility
+
+
+def fixed_settings(plan: Plan) -> dict[str, Any]:
+    """Return the settings that must not change on resume, as JSON values by their stored keys."""
+    config, layout = plan.config, plan.config.source.layout
+    replay = config.replay.model_dump(mode="json", exclude={*FREE})
+    replay["micro_batches"] = config.parts
+    sums = {
+        "reducer.compression": describe_plugin(plan.compression),
+        "reducer.count": config.reducer.count,
+    }
+    return {
+        **(sums if plan.compression is not None else {}),  # reducers hold residuals
+        **design_settings(config),
+        "seed": config.seed,
+        "source.name": config.source.name,
+        **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
+        **(
+            {"source.layout": layout.model_dump(mode="json", exclude_defaults=True)}
+            if layout
+            else {}
+        ),
+        "transforms.chain": [
+            describe_plugin(stage)
+            for stage in plan.chain
+            if not isinstance(stage, chains.FieldCheck)
+        ],
+        "transforms.normaliser": describe_plugin(plan.normaliser),
+        "replay": {old_key("replay", key): value for key, value in replay.items()},
+        "learners.model": describe_plugin(plan.model),
+        "learners.optimizer": {"use": describe_plugin(unwrap_optimizer(plan.optimizer))["use"]},
+    }
+
+
+def describe_plugin(plugin: Any) -> Any:
+    """Return the specification of a plug-in in the format of `workflow.plugins.build`."""
+    if plugin is None:
+        return None
+    if dataclasses.is_dataclass(plugin) and not isinstance(plugin, type):
+        try:
+            return plugins.spec(plugin)
+        except ConfigError:  # a field has no config form; the repr still reveals changes
+            return {"use": plugins.path_of(type(plugin)), "repr": repr(plugin)}
+    return {"use": plugins.path_of(plugin)}
+
+
+def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
+    """Check that a plan can resume from a checkpoint.
+
+    Raises:
+        ConfigError: The step limit has been reached, or fixed settings have changed. The
+            message lists every changed key.
+    """
+    limit, step = plan.config.limits.max_steps, saved.facts["step"]
+    if limit is not None and step >= limit:
+        raise ConfigError(
+            f"limits.max_steps is {limit}, but {saved.path} already has {step} training steps. "
+            f"Raise the limit: billow run --resume {saved.home} limits.max_steps={2 * step}"
+        )
+    was = dict(flatten_settings(canonical_specs(saved.facts["kept"])))
+    now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
+    free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
+    free |= {"reducer.count"} - now.keys()
+    stages = {f"transforms.chain.{i}": stage for i, stage in enumerate(plan.chain)}
+    others = {"transforms.normaliser": plan.normaliser, "learners.model": plan.model}
+    for where, plugin in (stages | others | {"reducer.compression": plan.compression}).items():
+        for field in _default_fields(plugin, where):
+            if not _keys_under(field, was):  # the field is newer than the checkpoint
+                free |= _keys_under(field, now)
+    free |= {key for key in now.keys() - was.keys() if (key.rpartition(".")[2], now[key]) in FORMER}
+    if (was.get(FLOOR), now.get(FLOOR)) == (1e-30, 1e-150):  # the default of earlier releases
+        free.add(FLOOR)
+    missing = "<not set>"
+    wrong = [
+        f"{current_path(key)} is {now.get(key, missing)!r}, but the checkpoint has "
+        f"{was.get(key, missing)!r}."
+        for key in {**was, **now}
+        if not (key in free or key.endswith(".device"))
+        and was.get(key, missing) != now.get(key, missing)
+    ]
+    if wrong:
+        raise ConfigError(
+            f"{saved.path} does not match the config:\n  " + "\n  ".join(wrong) + "\n"
+            "The weights and replay buffers depend on these settings. Restore them, or "
+            "start a new run."
+        )
+
+
+def check_continuable(plan: Plan, saved: LoadedCheckpoint) -> None:
+    """Like `check_compatible`, but accept a checkpoint that is exactly at the step limit."""
+    if saved.facts["step"] == plan.config.limits.max_steps:
+        limits = plan.config.limits.model_copy(update={"max_steps": None})
+        plan = dataclasses.replace(plan, config=plan.config.model_copy(update={"limits": limits}))
+    check_compatible(plan, saved)
+
+
+def _default_fields(plugin: Any, where: str) -> Iterator[str]:
+    """Yield the dotted keys of a plug-in's fields that have their default value."""
+    if not dataclasses.is_dataclass(plugin) or isinstance(plugin, type):
+        return
+    for field in dataclasses.fields(plugin):
+        if field.init:
+            value, factory = getattr(plugin, field.name), field.default_factory
+            default = field.default if factory is dataclasses.MISSING else factory()
+            if repr(value) == repr(default):
+                yield f"{where}.{field.name}"
+            yield from _default_fields(value, f"{where}.{field.name}")
+
+
+def _keys_under(field: str, settings: Mapping[str, Any]) -> set[str]:
+    return {key for key in settings if f"{key}.".startswith(f"{field}.")}
+
+
+def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value) for every leaf of nested dicts and lists."""
+    inner = value.items() if isinstance(value, dict) else enumerate(value)
+    for name, item in inner:
+        here = f"{key}.{name}" if key else str(name)
+        if isinstance(item, dict | list) and item:
+            yield from flatten_settings(item, here)
+        else:
+            yield here, item
+
+
+# ---------------------------------------------------------------- restoring
+
+
+def stream_generation(stream: str) -> int:
+    """Return the restart generation in a stream name: 1 for "khi", 2 for "khi#2"."""
+    return int(stream.partition("#")[2] or 1)
+
+
+def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) -> int:
+    """Return the initial generation: the checkpoint's, or a new one for an external live stream."""
+    if saved is None or not is_external_live_stream(plan):
+        return 1 if saved is None else saved.position[0]
+    plain = saved.rest.plain
+    streams = decode_json(saved.rest.arrays["ledger/streams"]) if saved.rest.arrays else []
+    streams += [stream for stream, *_ in plain.get("unnumbered", ())]
+    later = events_reversed(journal, ["stream/reach"], start=plain["journal"])
+    reached = [event["value"] for _, event in later]
+    return 1 + max([saved.position[0], *map(stream_generation, streams), *reached])
+
+
+def is_external_live_stream(plan: Plan) -> bool:
+    """Return whether the stream continues without the run and cannot be read again."""
+    return plan.config.source.contact is not None and plan.config.source.stream.engine == "sst"
+
+
+def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
+    """Load the state of a checkpoint into a newly built run."""
+    if saved.rest.arrays:
+        restore_data(run, saved)
+    else:
+        if is_external_live_stream(run.plan):
+            drop_unfinished_boxes(run, saved)
+        run.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
+    if saved.complete:
+        run.training.reducers.load_state(partial(arrays_with_prefix, saved))
+    elif is_external_live_stream(run.plan):
+        run.feed.moments = saved.moments
+    elif saved.base is not None:  # the data since then is read and measured again
+        run.feed.moments = read_checkpoint(saved.base)[1]
+    run.learners.go_on(saved.facts["step"], run.executor.keep(saved.state))
+
+
+def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
+    """Load everything but the state of the learners and reducers."""
+    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(saved.rest.arrays))
+    saved = dataclasses.replace(saved, rest=loaded)
+    plain, position = saved.rest.plain, saved.rest.plain["position"]
+    ledger = arrays_with_prefix(saved, "ledger")
+    ahead = restore_ledger(run.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all)
+    for stream, fate, why, boxes in plain.get("unnumbered", ()):
+        if stream_generation(stream) < run.source.first:  # the others are read and counted again
+            run.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
+    run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
+    if is_external_live_stream(run.plan):
+        drop_unfinished_boxes(run, saved, ahead)
+    run.validator.load_state(arrays_with_prefix(saved, "held_out"))
+    run.feed.moments = saved.moments
+    batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
+    run.feed.load_state(
+        plain["feed"],
+        {name: batch_from_arrays(arrays, run.plan.normaliser) for name, arrays in batches.items()},
+        [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
+    )
+    run.training.load_state(plain["training"])
+    run.ingest.in_flight.resume(position, history=chains.history_length(run.plan.chain))
+    if (ordered := run.ingest.in_flight.ordered) is not None:
+        ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
+    run.began -= plain["wall_s"]
+    run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
+    run.restarts.earlier = plain["restarts"]
+    run.damaged_frames = plain.get("damaged_frames", 0)
+    _discard_damaged(run, saved)
+
+
+def _discard_damaged(run: DataContext, saved: LoadedCheckpoint) -> None:
+    """Count the frames that could not be loaded, and remove their samples from replay."""
+    pieces = stored.pieces_in(saved.rest.arrays.values())
+    if not (lost := _count_lost(pieces)):
+        return
+    why = f"{lost} of {len(pieces)} frames are missing or damaged"
+    log.warning("%s: %s. Their samples are lost.", saved.base or saved.path, why)
+    run.journal.write("checkpoint/damaged", value=lost, why=why)
+    run.damaged_frames += lost
+    if not any(_has_intact_sample(saved, part) for part in range(run.config.parts)):
+        run.feed.cancel_due_steps()
+    run.feed.discard_damaged()
+
+
+def _count_lost(pieces: Iterable[stored.Piece]) -> int:
+    return sum(isinstance(piece.source, LostSource) for piece in pieces)
+
+
+def _has_intact_sample(saved: LoadedCheckpoint, part: int) -> bool:
+    data = arrays_with_prefix(saved, f"replay/{part}/data")
+    if ragged.is_ragged(data):
+        return any(stored.is_intact(sample.values()) for sample in ragged.split(data))
+    return any(map(stored.is_intact, zip(*data.values(), strict=True)))
+
+
+def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
+    """Return the fields that journal readers need to skip events which the run will repeat."""
+    position = saved.rest.plain["position"]
+    return {
+        "value": saved.path.name,
+        "step": saved.facts["step"],
+        "since": saved.rest.plain["journal"],
+        "stream": position["stream"],
+        "after": position["after"],
+        "ahead": position.get("ahead"),
+    }
+
+
+def drop_unfinished_boxes(
+    run: DataContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
+) -> None:
+    """Count as lost the boxes of a live stream that were seen but are not in the checkpoint.
+
+    These are the boxes `ahead` of it, which its ledger has, and those that only the journal has.
+    """
+    keys, position = set(ahead), saved.rest.plain["position"]
+    unseen = {(position["stream"], iteration) for iteration in position.get("ahead", ())}
+    for at, event in events_reversed(run.journal.path, ["stream/iteration", "frame/dropped"]):
+        assigned = event["event"] == "stream/iteration"  # a drop may be logged before that
+        boxes = (
+            [box for some in event["deal"].values() for box in some] if assigned else event["boxes"]
+        )
+        keys.update(Key(event["stream"], event["step"], box) for box in boxes)
+        if assigned:
+            covered = saved.includes(Key(event["stream"], event["step"], 0))
+            if covered and not unseen and at < saved.rest.plain["journal"]:
+                break
+            unseen.discard((event["stream"], event["step"]))
+    for key in sorted(keys):
+        if key not in run.ledger.entries:
+            run.ledger.produced(key)
+            run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
+
+
+def count_gap(run: DataContext) -> None:
+    """Count as lost the iterations that a live stream sent while the run was stopped.
+
+    No reader saw them, so they are inferred from the earlier output period. None are counted if the
+    gap is not a multiple of that period.
+    """
+    if not is_external_live_stream(run.plan):
+        return
+    in_flight = run.ingest.in_flight
+    entries = run.ledger.entries
+    earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
+    dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
+    # Include iterations that were already dropped.
+    first = min(dealt.union(entries.iterations(in_flight.stream).tolist()))
+    numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
+    if len(numbers) < 2:
+        return
+    last, period = numbers[-1], min(b - a for a, b in pairwise(numbers[-5:]))
+    missed = range(last + period, first, period) if (first - last) % period == 0 else ()
+    for seen in [Key(s, last, box) for s in sorted(earlier) for box in entries.boxes(s, last)]:
+        for iteration in missed:
+            key = seen._replace(iteration=iteration)
+            run.ledger.produced(key)
+            run.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
+    run.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
+
+
+def stream_position(key: Key) -> tuple[int, int]:
+    """Return the (restart generation, iteration) of a box."""
+    return stream_generation(key.stream), key.iteration
+
+
+def newest_replay_state(executor: Executor, folder: Path, part: int) -> dict[str, Array]:
+    """Return a replay shard's state in the newest checkpoint that has all of it, or {} if none."""
+    for path in list_checkpoints(folder):
+        try:
+            state = arrays_with_prefix(read(path), f"replay/{part}")
+        except CheckpointError as e:
+            log.warning("Skipping a checkpoint: %s", e)
+            continue
+        state = ShardIO(executor).load(state, shard=part)
+        if not _count_lost(stored.pieces_in(state.values())):
+            return state
+        log.warning("Skipping a checkpoint: %s has missing or damaged frames.", path)
+    return {}
+
+
+def arrays_with_prefix(saved: LoadedCheckpoint, name: str) -> dict[str, Array]:
+    """Return the checkpoint's arrays under `name/`, with that prefix removed."""
+    prefix = f"{name}/"
+    arrays = saved.rest.arrays
+    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
+
+
+def _batches(saved: LoadedCheckpoint) -> set[str]:
+    names = (name.split("/") for name in saved.rest.arrays if name.startswith("batches/"))
+    return {f"{step}/{index}" for _, step, index, *_ in names}
+
+
+def batch_from_arrays(
+    arrays: Mapping[str, Array], normaliser: Normaliser | None = None
+) -> Batch | BatchRecipe:
+    """Rebuild a batch from the output of `workflow.driver.checkpoints.snapshot.batch_to_arrays`."""
+    about = decode_json(arrays["of"])
+    keys = tuple(Key(*key) for key in about.pop("rows"))
+    data, raw, moments = (
+        {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
+        for prefix in ("data/", "raw/", "moments/")
+    )
+    batch = Batch(**about, sample_keys=keys, arrays=data)
+    return BatchRecipe(batch, RawSamples(raw, normaliser, moments)) if raw else batch

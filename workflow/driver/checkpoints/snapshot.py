@@ -1,0 +1,276 @@
+"""Take a consistent snapshot of a run's data while the run continues, and write it in a thread.
+
+The driver copies its counters, ledger, stream position and validation samples at once, and requests
+the state of the replay shards. Actors execute calls in order, so their states refer to the same
+moment although the run continues. A background thread writes the files, except those of stored
+frames, which are written on the nodes of the replay shards; see
+`workflow.driver.checkpoints.shard_io`.
+
+When a checkpoint is due, the shards receive no new calls until their pending ones complete. This
+takes a few milliseconds and pauses neither the simulation nor its readers. If the previous one is
+still being written, a run on Ray takes it later. An inline run waits, so that the steps of its
+checkpoints do not depend on the disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from workflow.driver.checkpoints.shard_io import ShardIO
+from workflow.driver.context import DataContext
+from workflow.errors import BillowError
+from workflow.recipes import BatchRecipe
+from workflow.runtime.dispatcher import STARTUP_S
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.state.checkpoint import encode_json
+from workflow.state.ledger import LedgerTable
+from workflow.types import Array, Batch
+from workflow.utils.tracebacks import describe_error
+
+log = logging.getLogger(__name__)
+
+STATE_TIMEOUT_S = 60.0  # least timeout for the state of a replay shard or reducer
+TURN_S = 0.2  # longest wait for a result while the final checkpoint is taken
+ATTEMPTS = 3  # at the final checkpoint
+LOADS_STATE = frozenset({"load_state", "load_stages"})  # methods of actors
+
+
+@dataclass(eq=False, kw_only=True)
+class DataSnapshot:
+    """The data of a run at one moment. Its object references may still be pending."""
+
+    step: int
+    nodes: Mapping[str, Any]  # references to the states of shards and reducers
+    batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
+    moments: Mapping[str, Array]
+    ledger: Mapping[str, Array]
+    held_out: Mapping[str, Array]
+    plain: Mapping[str, Any]  # see `data_state`
+    windows: Mapping[str, Array] = field(default_factory=dict)
+    wait_s: float = 0.0  # how long training paused
+    waiting: set[ActorFuture | str] = field(default_factory=set)  # what has yet to arrive
+
+    def arrays(self, fetch: Callable[[Any], Any]) -> dict[str, Array]:
+        """Resolve the references with `fetch`, and return all arrays under their stored names."""
+        groups = {name: fetch(state) for name, state in self.nodes.items()}
+        for name, batch in self.batches.items():
+            groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
+        groups["held_out"] = self.held_out
+        groups["windows"] = self.windows
+        groups["ledger"] = self.ledger
+        return with_prefixes(groups)
+
+
+Snapshot = TypeVar("Snapshot", bound=DataSnapshot)
+
+
+class SnapshotWriter(ABC, Generic[Snapshot]):
+    """Takes the checkpoints of one run. A subclass says when they are due, and what they add.
+
+    Attributes:
+        error: Why the last checkpoint was not written, or is incomplete.
+    """
+
+    def __init__(self, run: DataContext) -> None:
+        self._data = run
+        self._ledger = LedgerTable()
+        self._shard_io = ShardIO(run.executor)
+        self._timeout_s = max(STATE_TIMEOUT_S, run.config.patience_s)
+        self._due_at: float | None = None  # time.monotonic()
+        self._snapshot: Snapshot | None = None  # while it waits for the states of actors
+        self._thread = ThreadPoolExecutor(max_workers=1)
+        self._writing: Future[None] | None = None
+        self._refused = False  # the last checkpoint failed, and another attempt may succeed
+        self.error = ""
+
+    def due(self) -> bool:
+        """Return whether a checkpoint is due and none is in progress; new work must then wait."""
+        return self._overdue() and not self._busy()
+
+    def turn(self) -> None:
+        """Take a due checkpoint once no training step or shard call is pending."""
+        run = self._data
+        if self._writing is not None:
+            must_wait = run.inline and self._overdue()
+            if must_wait or self._writing.done():
+                self.wait()
+        if not self.due() or not self._can_take():
+            return
+        self._due_at = self._due_at or time.monotonic()
+        if not run.dispatcher.waits_for(run.feed.shards):
+            self._take(final=False)
+
+    def finish(self) -> None:
+        """Write the final checkpoint of a stopped run. On failure, `error` holds the reason."""
+        self._complete_snapshot()  # of the previous checkpoint
+        self.wait()
+        self.error = "no learner or replay shard delivered its state"
+        for _ in range(ATTEMPTS):  # a learner's weights may be wrong, or an actor died unnoticed
+            if not self._can_take_final():
+                break
+            self._refused = False
+            self._take(final=True)
+            self._complete_snapshot()
+            self.wait()
+            if not self._refused:
+                break
+
+    def wait(self) -> None:
+        """Block until the current write has finished, and raise its error, if any, once."""
+        writing = self._writing
+        self._writing = None
+        if writing is not None:
+            writing.result()
+
+    def close(self) -> None:
+        """Finish the current write and stop the writer thread."""
+        try:
+            self.wait()
+        except Exception as e:  # the run has failed already, and its summary is still due
+            log.error("Error during the last checkpoint: %s", describe_error(e))
+        self._thread.shutdown()
+
+    # ------------------------------------------------------------ what subclasses supply
+
+    @abstractmethod
+    def _overdue(self) -> bool:
+        """Return whether a checkpoint is wanted."""
+
+    def _can_take(self) -> bool:
+        """Return whether training allows a snapshot now."""
+        return True
+
+    @abstractmethod
+    def _can_take_final(self) -> bool:
+        """Return whether `finish` should make another attempt."""
+
+    @abstractmethod
+    def _extend(self, data: DataSnapshot, *, final: bool) -> Snapshot:
+        """Return the snapshot to write. Further states can be awaited with `_expect`."""
+
+    @abstractmethod
+    def _write(self, snapshot: Snapshot) -> None:
+        """Fetch and write a snapshot. Runs in the writer thread."""
+
+    # ------------------------------------------------------------ internals
+
+    def _busy(self) -> bool:
+        return self._snapshot is not None or self._writing is not None
+
+    def _take(self, *, final: bool) -> None:
+        run = self._data
+        due_at = self._due_at or time.monotonic()
+        self._due_at = None
+        run.validator.windows.collect(run.executor, run.feed.held_out)
+        shards = run.feed.shards
+        states = [run.executor.call(shard, "state") for shard in shards]
+        data = DataSnapshot(
+            step=run.training.steps,
+            nodes={f"replay/{part}": call.reference for part, call in enumerate(states)},
+            batches=run.feed.batches(),
+            moments=run.feed.moments,
+            ledger=self._ledger.of(run.ledger),
+            held_out=run.validator.state(),
+            windows=run.ingest.in_flight.windows_state(),
+            plain=data_state(run),
+        )
+        snapshot = self._extend(data, final=final)
+        snapshot.wait_s = time.monotonic() - due_at
+        self._snapshot = snapshot
+        for shard in shards:
+            self._expect(snapshot, shard, self._timeout_s)
+
+    def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
+        """Hold back a snapshot until an actor has completed its calls so far."""
+        call = self._data.executor.about(node)  # its state is large, and only the writer fetches it
+        snapshot.waiting.add(call)
+        self._data.dispatcher.expect(
+            call,
+            lambda _: self._arrived(snapshot, call),
+            partial(self._failed, snapshot, node),
+            within_s,
+        )
+
+    def _arrived(self, snapshot: Snapshot, awaited: ActorFuture | str) -> None:
+        snapshot.waiting.discard(awaited)
+        if snapshot is not self._snapshot or snapshot.waiting:
+            return
+        self._snapshot = None
+        if (
+            not self._data.dispatcher.raised & LOADS_STATE
+        ):  # otherwise an actor gave its initial state
+            self._start_write(snapshot)
+
+    def _start_write(self, snapshot: Snapshot) -> None:
+        self._writing = self._thread.submit(self._write, snapshot)
+
+    def _failed(self, snapshot: Snapshot, node: ActorHandle, error: BillowError) -> None:
+        """Abandon a checkpoint after an actor failed, and replace a replay shard."""
+        run = self._data
+        if snapshot is self._snapshot:
+            self._snapshot = None
+            self._refused = True
+            run.journal.write("checkpoint/refused", step=snapshot.step, why=str(error))
+        if node in run.feed.shards:
+            run.feed.lose(run.feed.shards.index(node), node, error)
+
+    def _refuse(self, error: BillowError) -> None:
+        self._data.journal.write("checkpoint/refused", why=str(error))
+        log.error("%s", error)
+        self.error = str(error)
+
+    def _complete_snapshot(self) -> None:
+        dispatcher = self._data.dispatcher
+        until = dispatcher.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
+        while self._snapshot is not None and dispatcher.now() < until:
+            dispatcher.turn(TURN_S)
+
+
+def with_prefixes(groups: Mapping[str, Mapping[str, Array]]) -> dict[str, Array]:
+    """Return the arrays of all groups, each named "group/array"."""
+    return {
+        f"{group}/{name}": array
+        for group, arrays in groups.items()
+        for name, array in arrays.items()
+    }
+
+
+def data_state(run: DataContext) -> dict[str, Any]:
+    """Return the counters and the stream position, the content of resume.json."""
+    return {
+        "training": run.training.state(),
+        "feed": run.feed.state(),
+        "position": run.ingest.in_flight.position(),
+        "unnumbered": [
+            (stream, fate.value, why, boxes)
+            for (stream, fate, why), boxes in run.ledger.unnumbered.items()
+        ],
+        "wall_s": time.time() - run.began,
+        "restarts": run.replaced(),
+        "damaged_frames": run.damaged_frames,
+        "stage_s": run.meter.seconds(),
+        "journal": run.journal.size(),
+    }
+
+
+def batch_to_arrays(batch: Batch | BatchRecipe) -> dict[str, Array]:
+    """Serialise a batch. The inverse is `workflow.driver.checkpoints.resume.batch_from_arrays`."""
+    if isinstance(batch, BatchRecipe):
+        raw = with_prefixes({"raw": batch.samples.arrays, "moments": batch.samples.moments})
+        return batch_to_arrays(batch.batch) | raw
+    description = {
+        "step": batch.step,
+        "part": batch.part,
+        "rows": batch.sample_keys,
+        "from_now": batch.from_now,
+        "seed": batch.seed,
+    }
+    return with_prefixes({"data": batch.arrays}) | {"of": encode_json(description)}

@@ -1,0 +1,297 @@
+"""Pass one sample through the transforms and a learner on the CPU, for `billow check`."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+import os
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+
+from workflow import plugins, ragged, streams
+from workflow.driver.planning.adapters import learner_options
+from workflow.driver.planning.plan import Plan
+from workflow.driver.stages import describe_split
+from workflow.errors import ConfigError, DataError
+from workflow.ingest import chain as chains
+from workflow.ingest.cursor import transferred_bytes
+from workflow.ingest.offline import Selection, read_iterations
+from workflow.loggers.processes import check_loggers
+from workflow.protocols import Producer
+from workflow.recipes import RawSamples
+from workflow.source_abilities import EstimatesSize, ListsOutputs
+from workflow.streams.generator import is_generator
+from workflow.transform_abilities import supports
+from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
+from workflow.utils.tracebacks import describe_error
+
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+ITERATIONS = 8  # tried beyond the chain's history
+MAX_BOXES = 8  # read from each of them
+BATCH_SIZE = 2  # unless batches have fewer; the fewest that batch normalisation accepts
+MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sample
+MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
+
+
+class WarmsUp(Protocol):
+    @property
+    def first_step(self) -> int:
+        """The step of a solver's first output."""
+
+
+SOLVER: tuple[Callable[..., object], ...] = (WarmsUp, ListsOutputs, EstimatesSize)
+
+
+@dataclass
+class Sizes:
+    """What a dry run measured. `arrays` is None if it found no sample."""
+
+    arrays: Mapping[str, int] | None = None  # bytes of each array of a sample
+    read_bytes: int = 0  # of one box
+    gradient_bytes: int = 0
+    state_bytes: int = 0  # weights and optimizer
+
+
+def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
+    """Try a transform, gradient, optimizer step and validation; return a line about the outcome.
+
+    `sizes` receives the measurements for a memory estimate.
+
+    Raises:
+        ConfigError: One of them fails. The message quotes the user's line.
+    """
+    check_loggers(plan.config)
+    plan = _without_warm_up(plan)
+    sizes = sizes or Sizes()
+    sample = _obstacle(plan) or _first_sample(plan, sizes)
+    scope = "transforms, "
+    note = ""
+    if isinstance(sample, str):
+        reason = sample
+        random = _random_sample(plan)
+        if random is None:
+            return f"dry run skipped: {reason}."
+        sample = random
+        scope = ""
+        note = f" with random values, because {reason}"
+    shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
+    with _hidden_gpus():
+        batch = _train(plan, sample, sizes)
+        split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""
+    return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}.{split}"
+
+
+def _known_shapes(plan: Plan) -> dict[str, Any]:
+    """Return the shapes of a sample, or {} if any depends on the data."""
+    shapes = chains.output_shapes(plan.chain)
+    return {} if any(shape is None or None in shape for shape in shapes.values()) else shapes
+
+
+def _random_sample(plan: Plan) -> Sample | None:
+    shapes, rng = _known_shapes(plan), np.random.default_rng(0)
+    values = sum(map(math.prod, shapes.values()))
+    if not 0 < values <= MAX_RANDOM_VALUES or chains.is_ragged(plan.chain):
+        return None
+    arrays = {name: rng.random(shape, dtype=np.float32) for name, shape in shapes.items()}
+    box = Box(index=0, offset=(0,), extent=(1,))
+    return Sample(stream="random", iteration=0, time_s=0.0, box=box, arrays=arrays)
+
+
+def _without_warm_up(plan: Plan) -> Plan:
+    """Make a built-in solver write from its first step, if only real frames can test the chain."""
+    producer: Any = plan.producer
+    built_in = all(type(stage).__module__.startswith("transforms.") for stage in plan.chain)
+    if not _is_solver(producer) or (built_in and _known_shapes(plan)):
+        return plan
+    try:
+        return replace(plan, producer=replace(producer, first_step=1, period=1))
+    except (ConfigError, TypeError):  # its other settings rule this out
+        return plan
+
+
+def _is_solver(producer: Any) -> bool:
+    return all(supports(producer, ability) for ability in SOLVER)
+
+
+@contextmanager
+def _stage(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as e:  # users' code can raise anything
+        raise ConfigError(f"The dry run failed in {name}: {describe_error(e)}") from e
+
+
+@contextmanager
+def _hidden_gpus() -> Iterator[None]:
+    """Hide the GPUs, which torch's autograd and optimizers query even for CPU tensors."""
+    before = os.environ.get(VISIBLE_GPUS)
+    os.environ[VISIBLE_GPUS] = ""
+    try:
+        yield
+    finally:
+        del os.environ[VISIBLE_GPUS]
+        if before is not None:
+            os.environ[VISIBLE_GPUS] = before
+
+
+def _obstacle(plan: Plan) -> str:
+    """Return why no sample can be had quickly and without side effects, or ""."""
+    source = plan.config.source
+    producer: Any = plan.producer
+    if source.secondary_streams or (source.ensemble and not is_generator(source.producer)):
+        return "a sample needs several streams or ensemble members"
+    if producer is None:
+        return "" if plan.records else "the source is live, and reading would consume its data"
+    if _is_solver(producer) and len(producer.outputs):
+        *_, steps = itertools.islice(producer.outputs, 1 + chains.history_length(plan.chain))
+        if producer.iteration_bytes() * (1 + steps) > MAX_SOLVER_BYTES:
+            return "the simulation takes too long to produce a sample"
+    return ""
+
+
+def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
+    """Return the frames of each iteration, as a run's transforms would receive them."""
+    draw = chains.draw_ranges(plan.chain, seed=plan.config.seed)
+    selection = Selection(plan.chain, plan.config.source.tiles, max_boxes=MAX_BOXES, draw=draw)
+    if plan.producer is None:
+        return _recorded(plan, selection)
+    return _produced(plan, plan.producer, selection)
+
+
+def _recorded(plan: Plan, selection: Selection) -> Generator[Sequence[Frame | Dropped]]:
+    source = plan.config.source
+    assert source.contact is not None
+    iterations = read_iterations(
+        [Path(source.contact)],
+        selection,
+        name=source.name,
+        layout=source.layout,
+        engine=source.stream.engine,
+    )
+    with closing(iterations), suppress(DataError):  # a run skips unreadable iterations
+        for iteration in iterations:
+            if iteration is None:
+                return
+            yield iteration.frames
+
+
+def _produced(
+    plan: Plan, producer: Producer, selection: Selection
+) -> Generator[Sequence[Frame | Dropped]]:
+    for frames in producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
+        if plan.records is None:
+            chains.check(plan.chain, producer.offers())
+        if not selection.tiles:
+            records = chains.offered_records(plan.chain, producer.offers())
+            yield [_copy_records(frame, records) for frame in frames]
+            continue
+        # Only a reader can cut tiles.
+        stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
+        stream.put(frames)
+        arrival = stream.reader().poll()
+        if arrival is not None:
+            yield selection.copy(arrival).frames
+
+
+def _copy_records(frame: Frame, records: Sequence[str]) -> Frame:
+    prefixes = tuple(f"{record}/" for record in records)
+    arrays = {name: a.copy() for name, a in frame.arrays.items() if f"{name}/".startswith(prefixes)}
+    return replace(frame, arrays=arrays)
+
+
+def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
+    """Return a sample, or why there is none. Later frames may still yield samples in a run."""
+    chain, reason = copy.deepcopy(plan.chain), "no readable frames"
+    dropped: Frame | None = None
+    windows = chains.time_windows(chain)
+    span = max(0, windows.length - 2) * windows.stride if windows else 0
+    with _stage("the source"), closing(_iterations(plan)) as iterations:
+        for frames in itertools.islice(
+            iterations, ITERATIONS + chains.history_length(chain) + span
+        ):
+            for frame in frames:
+                with _stage("the transforms"):
+                    outcome = (
+                        frame
+                        if isinstance(frame, Dropped)
+                        else chains.run(chain, frame, seed=plan.config.seed)
+                    )
+                if isinstance(outcome, Sample):
+                    sizes.read_bytes = transferred_bytes([frame])
+                    return outcome
+                reason = f"{outcome.by}: {outcome.reason}"
+                if isinstance(frame, Frame) and "Error: " in outcome.reason:
+                    dropped = frame
+        if dropped is not None:
+            _raise_cause(plan, dropped)
+    if "did not produce" in reason or "expected shape" in reason:
+        raise ConfigError(f"The dry run failed in the transforms: {reason}.")
+    return f"the first iterations gave no sample ({reason})"
+
+
+def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
+    """Repeat the transforms without the handler that turns errors into dropped frames."""
+    with _stage("the transforms"):
+        for stage in copy.deepcopy(plan.chain):
+            if isinstance(frame, Frame):
+                try:
+                    frame = stage.apply(frame, chains.frame_rng(plan.config.seed, frame.key))
+                except DataError:  # a fault of this frame, not of the code
+                    return
+
+
+def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
+    arrays = {name: np.stack([array] * count) for name, array in sample.arrays.items()}
+    if chains.is_ragged(plan.chain):
+        arrays = ragged.join([sample.arrays] * count)
+    if (normaliser := plan.normaliser) is None:
+        return arrays
+    with _stage("the normaliser"):
+        moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
+        return RawSamples(arrays, normaliser, moments).gather()
+
+
+def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
+    count = min(BATCH_SIZE, plan.config.replay.batch_size)
+    arrays = _normalised(plan, sample, count)
+    options = learner_options(plan.config, plan.learner)
+    if "device" in (plugins.parameters_of(plan.learner) or ()):
+        options["device"] = "cpu"
+    batch = Batch(
+        step=0, part=0, arrays=arrays, sample_keys=(sample.key,) * count, from_now=count, seed=0
+    )
+    with _stage("the gradient"):
+        learner = plan.learner(
+            name="check",
+            model=plan.model,
+            optimizer=plan.optimizer,
+            seed=plan.config.seed,
+            attack=None,
+            threads=1,
+            **options,
+        )
+        values = learner.gradient(batch)[1].values
+        again = learner.gradient(batch)[1].values
+    if not np.array_equal(values, again, equal_nan=True):
+        raise ConfigError(
+            "learners.model gave two different gradients for one batch, so it cannot be resumed "
+            "or voted on. Keep state in buffers, and draw random numbers only with torch."
+        )
+    with _stage("the optimizer step"):
+        values = np.nan_to_num(values, posinf=0, neginf=0)  # identical samples can cause NaN
+        learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
+        state = learner.state()
+    with _stage("validation"):
+        learner.evaluate_windows({"check": arrays}, state)
+    sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
+    sizes.gradient_bytes = values.nbytes
+    sizes.state_bytes = sum(array.nbytes for array in state.values())
+    return batch

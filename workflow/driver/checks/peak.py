@@ -1,0 +1,314 @@
+"""Estimate a run's memory for `billow check`, and refuse a run that cannot fit.
+
+`estimate` bounds the data in each process from the config alone: the size of an iteration or sample
+times the number that the process can hold. `estimate_peak` adds up a whole run on one machine from
+the sizes of a dry run, including the processes themselves and the model. Neither includes the
+solver's state or the network's activations.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol, runtime_checkable
+
+from workflow import stored
+from workflow.config.loader import Config
+from workflow.driver.checks.dry_run import Sizes
+from workflow.driver.factory import stores_frames
+from workflow.driver.planning.plan import Plan
+from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
+from workflow.ingest.packing import sample_bytes
+from workflow.runtime import memory
+from workflow.runtime.memory import MIB
+from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
+
+GIB = 2**30
+READER_ITERATIONS = 2  # one being read, one in transit
+WRITER_ITERATIONS = 2  # in a writer process: QueueLimit 1, plus the one that is being written
+
+# Measured with CPU builds of PyTorch, without data; see docs/benchmarks.md.
+DRIVER_MB = 300
+RAY_MB = 300
+LEARNER_MB = 280
+ACTOR_MB = 70
+KERNEL_MB = 100  # for Numba, in a learner that gathers its batches
+
+# Copies in a learner.
+BATCHES = 3  # the current one, the next, and temporaries
+STATES = 3  # the current one, one for rollback and one for a checkpoint
+GRADIENTS = 3  # its own, and the buffers of the all-reduce
+
+
+@runtime_checkable
+class _SizedProducer(Protocol):
+    def iteration_bytes(self) -> int: ...
+
+
+def iteration_bytes(plan: Plan) -> int | None:
+    """Return the producer's upper bound on the size of an iteration, if it has one."""
+    producer: object = plan.producer
+    if isinstance(producer, _SizedProducer):
+        return int(producer.iteration_bytes())
+    return None
+
+
+def _shard_capacity(config: Config) -> int:
+    """Return the number of samples that one replay shard can hold."""
+    return config.replay.recent + config.replay.reservoir
+
+
+# ---------------------------------------------------------------- the data in each process
+
+
+@dataclass(frozen=True, kw_only=True)
+class EstimateRow:
+    """The data that one kind of process holds.
+
+    Attributes:
+        where: The kind of process.
+        what: A description of the data.
+        count: The number of such processes.
+        size: Bytes per process; None if that is unknown before the start.
+    """
+
+    where: str
+    what: str
+    count: int = 1
+    size: int | None
+
+    def __str__(self) -> str:
+        each = " each" if self.count > 1 else ""
+        size = "not known" if self.size is None else f"{self.size / MIB:.1f} MiB{each}"
+        number = f"{self.count} x " if self.count > 1 else ""
+        return f"  {number}{self.where}: {size}, {self.what}"
+
+
+def estimate(plan: Plan, *, size: int | None = None) -> list[EstimateRow]:
+    """Return the memory of each process that holds data, and the disk space for spilling.
+
+    Args:
+        plan: The run.
+        size: The bytes of an iteration; by default the producer's estimate.
+    """
+    if size is None:
+        size = iteration_bytes(plan)
+    return [*_writer_rows(plan, size), *_reader_rows(plan.config, size), *_sample_rows(plan)]
+
+
+def _times(count: int, size: int | None) -> int | None:
+    return None if size is None else count * size
+
+
+def _writer_rows(plan: Plan, size: int | None) -> list[EstimateRow]:
+    """Estimate the writer's memory. A queue of n iterations holds up to n + 1."""
+    stream = plan.config.source.stream
+    if plan.producer is None and stream.engine != "sst":
+        return []  # the file already exists
+    if plan.producer is None:
+        what = "the external writer controls the queue"
+        return [EstimateRow(where="external producer", what=what, size=None)]
+    if stream.engine != "sst":
+        return [
+            EstimateRow(
+                where="producer", what="1 iteration, while it is written to the file", size=size
+            )
+        ]
+    pressure = stream.pressure(Path())
+    if not pressure.queued_by_us:
+        limit = queue_limit(stream.parameters, pressure.queue)
+        if limit is None:
+            what = "no bound: unbounded is set, so all unread iterations stay in memory"
+            return [EstimateRow(where="producer", what=what, size=None)]
+        what = f"up to {limit + 1} iterations (QueueLimit + 1)"
+        return [EstimateRow(where="producer", what=what, size=_times(limit + 1, size))]
+    held = pressure.limit + (2 if pressure.spills else 1)
+    from_disk = ", 1 read from disk" if pressure.spills else ""
+    what = f"up to {held} iterations ({pressure.limit} queued, 1 being sent{from_disk})"
+    rows = [
+        EstimateRow(where="producer", what=what, size=_times(held, size)),
+        EstimateRow(
+            where="writer process",
+            what=f"up to {WRITER_ITERATIONS} iterations (QueueLimit 1, + 1)",
+            size=_times(WRITER_ITERATIONS, size),
+        ),
+    ]
+    if pressure.spills:
+        drained = _times(IN_AN_ARCHIVE - 1, size) or 0
+        what = f"at most: spill_mb, and {IN_AN_ARCHIVE - 1} iterations that were already sent"
+        rows.append(
+            EstimateRow(where="spool on disk", what=what, size=pressure.spill_bytes + drained)
+        )
+    return rows
+
+
+def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
+    secondary = config.source.secondary_streams
+    buffered = max((stream.window + 1 for stream in secondary.values()), default=0)
+    held = READER_ITERATIONS + buffered
+    what = f"at most {held} iterations, if it is assigned every box"
+    if buffered:
+        what += f" ({buffered} buffered for the stream join: window + 1)"
+    count = config.transforms.count
+    rows = [EstimateRow(where="transform", count=count, what=what, size=_times(held, size))]
+    if config.source.record:
+        what = f"at most {READER_ITERATIONS} iterations; its archive has all of them, compressed"
+        rows.append(EstimateRow(where="recorder", what=what, size=_times(READER_ITERATIONS, size)))
+    for name, stream in secondary.items():
+        held = READER_ITERATIONS + stream.window
+        what = f"at most {held} of its iterations (window + {READER_ITERATIONS})"
+        rows.append(EstimateRow(where=f"secondary stream {name}", what=what, size=None))
+    return rows
+
+
+def _sample_rows(plan: Plan) -> list[EstimateRow]:
+    """Estimate the memory for samples from their declared shapes, at 4 bytes per value."""
+    config = plan.config
+    replay = config.replay
+    capacity = _shard_capacity(config)
+    sample = sample_bytes(plan.chain)
+    if sample is None:
+        what = f"{capacity} samples, whose shape the data sets"
+        return [EstimateRow(where="replay shard", count=config.parts, what=what, size=None)]
+    shard_bytes = capacity * sample
+    in_memory = shard_bytes
+    if replay.memory_mb is not None:
+        in_memory = min(shard_bytes, int(replay.memory_mb * MIB))
+    what = f"{capacity} samples (recent {replay.recent} + reservoir {replay.reservoir})"
+    if in_memory < shard_bytes:
+        what += f"; {(shard_bytes - in_memory) / MIB:.1f} MiB more on disk (memory_mb)"
+    validation = config.validation.max_samples
+    prefetched = config.transforms.prefetch
+    return [
+        EstimateRow(where="replay shard", count=config.parts, what=what, size=in_memory),
+        EstimateRow(
+            where="checkpoint of a shard",
+            count=config.parts,
+            what="all of its samples, copied briefly while saving",
+            size=shard_bytes,
+        ),
+        EstimateRow(
+            where="driver", what=f"{validation} validation samples", size=validation * sample
+        ),
+        EstimateRow(
+            where="samples in flight",
+            what=f"of {prefetched} iterations (transforms.prefetch)",
+            size=_times(prefetched * sample, plan.boxes),
+        ),
+    ]
+
+
+# ---------------------------------------------------------------- the peak on one machine
+
+
+@dataclass(frozen=True, kw_only=True)
+class Peak:
+    """A run's memory in bytes.
+
+    Attributes:
+        parts: What must be in memory, by description.
+        frames: Stored frames, of which Ray moves any excess over `store` to disk.
+        store: The size of the object store.
+        batch: The frames of one step, which cannot be on disk while they are gathered.
+        node: The memory of this machine.
+    """
+
+    parts: dict[str, int]
+    frames: int
+    store: int
+    batch: int
+    node: int
+
+    @property
+    def total(self) -> int:
+        return sum(self.parts.values()) + min(self.frames, self.store)
+
+    def __str__(self) -> str:
+        parts = self.parts | {"stored frames": min(self.frames, self.store)}
+        listed = ", ".join(f"{name} {size / GIB:.1f}" for name, size in parts.items() if size)
+        spilled = self.frames - self.store
+        return (
+            f"peak memory on one machine, without the simulation: {self.total / GIB:.1f} GiB of "
+            f"{self.node / GIB:.1f} ({listed})"
+            + (f"; {spilled / GIB:.1f} GiB more spill to disk" if spilled > 0 else "")
+        )
+
+    def check(self) -> None:
+        """Raise ConfigError if the run cannot fit, however much it spills."""
+        if sum(self.parts.values()) + self.batch > self.node:
+            raise ConfigError(
+                f"The run does not fit into memory; {self}. Lower replay.batch_size, "
+                "learners.count or replay.memory_mb, or divide the boxes with source.tiles. For "
+                "a run on other machines, set cluster.address or use `billow submit`."
+            )
+
+
+def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak | None:
+    """Return the peak of a run over so many iterations, or None without a sample to measure."""
+    if sizes.arrays is None:
+        return None
+    config = plan.config
+    boxes = plan.boxes or 1
+    sample = sum(sizes.arrays.values())  # bytes
+    batch = config.replay.batch_size * sample  # bytes of a micro-batch
+    by_reference = stores_frames(plan) and sample >= stored.LARGE_BYTES
+
+    # Numbers of samples.
+    total = boxes * iterations if iterations else math.inf
+    validation = min(config.validation.max_samples, total / config.validation.every)
+    in_replay = min(config.parts * _shard_capacity(config), total - validation)
+
+    # Overlapping time windows share their frames, unless a later transform copies them.
+    windows = chains.time_windows(plan.chain)
+    sharing = windows.length if windows and not chains.after_window(plan.chain) else 1
+    read_per_iteration = boxes * sizes.read_bytes
+    new_per_iteration = boxes * sample / sharing
+
+    model = STATES * sizes.state_bytes + GRADIENTS * sizes.gradient_bytes
+    parts = {
+        "processes": _process_bytes(config, by_reference=by_reference),
+        "readers": read_per_iteration + new_per_iteration,
+        "model": config.learners.count * model + 2 * sizes.state_bytes,
+        "batches": config.learners.count * BATCHES * batch,
+    }
+    store_mb = config.cluster.object_store_mb
+    budget_mb = memory.replay_budget_mb(config)
+    frames = 0.0
+    if by_reference:
+        store_mb = memory.store_mb(store_mb, budget_mb)
+        all_frames = total * sample / sharing
+        kept = (in_replay + validation) * sample
+        if sharing > 1 and iterations:  # a frame remains if any of its windows does
+            kept = all_frames * (1 - (1 - (in_replay + validation) / total) ** sharing)
+        in_flight = (config.transforms.prefetch + 1) * new_per_iteration
+        if windows:  # the frames of windows that are not complete yet
+            in_flight += (windows.length - 1) * windows.stride * read_per_iteration
+        frames = min(kept + in_flight, all_frames)
+    else:
+        replay = in_replay * sample
+        in_memory = replay
+        if budget_mb and not chains.is_ragged(plan.chain):  # ragged samples never spill
+            in_memory = min(replay, budget_mb * MIB)
+        checkpoint = 2 * replay  # it copies the shards twice
+        parts["replay"] = in_memory + checkpoint + validation * sample
+    return Peak(
+        parts={name: int(size) for name, size in parts.items()},
+        frames=int(frames),
+        store=store_mb * MIB,
+        batch=config.parts * batch if by_reference else 0,
+        node=memory.node_bytes(),
+    )
+
+
+def _process_bytes(config: Config, *, by_reference: bool) -> int:
+    """Return the memory of a run's processes without any data."""
+    stages = config.learners.stages
+    learners = config.learners.count * (stages.count if stages else 1)
+    actors = config.transforms.count + config.parts
+    learner_mb = LEARNER_MB
+    if by_reference:
+        actors += 1  # the node's helper
+        learner_mb += KERNEL_MB
+    return MIB * (DRIVER_MB + RAY_MB + learners * learner_mb + actors * ACTOR_MB)

@@ -1,0 +1,1 @@
+"""Measure a running run, and act on its diagnosis."""

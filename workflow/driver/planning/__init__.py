@@ -1,0 +1,1 @@
+"""Turn a config into a plan: build its plug-ins and check that they fit together."""

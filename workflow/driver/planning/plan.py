@@ -1,0 +1,541 @@
+"""Build the plug-ins of a config and check that they are compatible, before anything starts.
+
+Every mismatch raises ConfigError: a missing plug-in, a field of the wrong type, a record that the
+stream lacks, a model input that no transform produces, or more actors than boxes.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from workflow import plugins, ragged
+from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
+from workflow.averaging.plans import LinkCosts
+from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
+from workflow.compat.keywords import batch_size_method
+from workflow.config.loader import Config
+from workflow.config.schema import MAX_REDUCERS
+from workflow.config.section import PlugIn
+from workflow.diagnosis.models import load_classifier
+from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
+from workflow.driver.planning.chain_defaults import build_model, check_rollouts, with_chain_defaults
+from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
+from workflow.driver.planning.topology import (
+    InPlaceLearner,
+    check_sharded_reducer,
+    check_stages,
+    check_topology,
+    why_reducers,
+)
+from workflow.driver.plugin_abilities import (
+    ChecksItself,
+    ComputesGradients,
+    HasBoxIndices,
+    HasLag,
+    KeepsStatistics,
+)
+from workflow.ensemble.checks import first_member
+from workflow.errors import ConfigError, DataError
+from workflow.ingest import chain as chains
+from workflow.ingest.assignments import Balanced, RoundRobin
+from workflow.model_abilities import ModelAttributes, supports
+from workflow.protocols import (
+    Assignment,
+    Attack,
+    Compression,
+    Normaliser,
+    Producer,
+    Rule,
+    Transform,
+    Weighing,
+)
+from workflow.streams.generator import build_producer
+from workflow.training.replay.pacing import check_pacing
+from workflow.types import Array
+from workflow.votes.evidence import Evidence
+from workflow.votes.placements import Placement
+from workflow.votes.redundancy import Always, Redundancy
+
+log = logging.getLogger(__name__)
+
+MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
+MAX_GRID_DIMENSIONS = 16
+
+# Modules in which plug-ins given by a bare name are looked up.
+RULES = "learners.reducers"
+ASSIGNMENTS = "workflow.ingest.assignments"
+AVERAGING = "workflow.averaging"
+REDUNDANCY = "workflow.votes.redundancy"
+PLACEMENTS = "workflow.votes.placements"
+CHOICES = "learners.replay_policies"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The components of a run. Plug-ins are picklable, so actors can be built remotely."""
+
+    config: Config
+    producer: Producer | None  # None for a contact or a command; member 0 of an ensemble
+    chain: tuple[Transform, ...]
+    assignment: Assignment
+    averaging: Averaging
+    redundancy: Redundancy
+    placement: Placement
+    compression: Compression | None
+    normaliser: Normaliser | None
+    model: Any
+    optimizer: Any
+    rule: Rule
+    attacks: Mapping[int, Attack]
+    reducer_attacks: Mapping[int, Attack]
+    keep: Any  # replay policies
+    draw: Any
+    evict: Any
+    shard: Any  # classes
+    learner: Any
+    reducer: Any
+    boxes: int | None  # of an iteration, if known before the start
+    records: tuple[str, ...] | None  # of the stream, if known before the start
+    moments: Mapping[str, Array] = field(default_factory=dict)  # to start from
+    iterations: int | None = None  # of the source or one ensemble member, if known before the start
+
+    @property
+    def lag(self) -> int:
+        """Delay in training steps before replay receives losses; 0 if no policy uses them."""
+        policies = (self.keep, self.draw, self.evict)
+        return max((policy.lag for policy in policies if supports(policy, HasLag)), default=0)
+
+    @property
+    def quorum(self) -> int:
+        """Gradients required for an update: the configured quorum, or more if the rule needs it."""
+        counts = range(self.configured_quorum, self.gradients)
+        accepted = (count for count in counts if accepts_count(self.rule, count))
+        return next(accepted, self.gradients)
+
+    @property
+    def learners_per_step(self) -> int:
+        """The number of learners that a step needs, while none is known to be faulty."""
+        if self.config.reducer.votes:
+            return self.redundancy.least()
+        return 1 if self.recomputes else self.quorum
+
+    @property
+    def configured_quorum(self) -> int:
+        """The number of gradients that `reducer.quorum` asks for."""
+        most = min(self.config.gradients, self.gradients)
+        return min(most, self.config.reducer.wanted(most))
+
+    @property
+    def gradients(self) -> int:
+        """Gradients in a complete step."""
+        return _gradients_per_step(self.config, self.rule, self.learner)
+
+    @property
+    def mean(self) -> bool:
+        """Whether the rule is a plain mean."""
+        return _works_on_sums(self.rule)
+
+    @property
+    def reducer_ranks(self) -> bool:
+        """Whether the run has reducers. Otherwise the learners aggregate their gradients."""
+        return bool(why_reducers(self.config, self.rule))
+
+    @property
+    def division(self) -> Division:
+        """How several reducers share the work of a step."""
+        if isinstance(self.reducer, SelfDividingReducer):
+            return Division.UNDIVIDED
+        if self.config.reducer.use and self.config.reducer.count > 1:
+            return Division.FIXED_CHUNKS
+        return Division.ANY_CHUNK
+
+    @property
+    def works_in_place(self) -> bool:
+        """Whether training bypasses the learner class's `gradient`, `vote` and `apply`."""
+        return isinstance(self.learner, InPlaceLearner) and self.learner.works_in_place()
+
+    @property
+    def recomputes(self) -> bool:
+        """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
+        return _recomputes(self.rule, self.learner)
+
+
+def _recomputes(rule: Rule, learner: object) -> bool:
+    if not (_works_on_sums(rule) and supports(learner, ComputesGradients)):
+        return False
+    return "name" in inspect.signature(learner.gradient).parameters
+
+
+def _gradients_per_step(config: Config, rule: Rule, learner: object) -> int:
+    """The mean counts each micro-batch once; a robust rule counts each learner once."""
+    if _recomputes(rule, learner):
+        return config.parts
+    return min(config.parts, config.gradients) if _works_on_sums(rule) else config.gradients
+
+
+def plan(config: Config) -> Plan:
+    """Build every plug-in of a config and check that they fit together; ConfigError if not."""
+    try:
+        return _plan(config)
+    except ConfigError as e:
+        e.args = (plugins.shorten(str(e), MAX_MESSAGE_LENGTH),)
+        raise
+
+
+def _plan(config: Config) -> Plan:
+    if config.diagnosis.model is not None:
+        load_classifier(config.diagnosis.model)
+    source = config.source
+    producer: Producer | None = None
+    if source.ensemble is not None:
+        producer = first_member(config)
+    elif source.producer is not None:
+        producer = build_producer(source.producer)
+    chain = build_chain(config, lambda: infer_source_schema(config, producer).records)
+    config = with_chain_defaults(config, chain)
+    model = build_model(config, chain)
+    if ragged.collates(model):
+        chain = (*chain, ragged.Ragged())
+        if config.learners.stages is not None:
+            raise ConfigError("learners.stages cannot split a model that has 'collate'.")
+    else:
+        chain = chains.with_field_check(chain)
+    assignment = _named(
+        config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
+    )
+    _check_memories(config, assignment, chain)
+    normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
+    normaliser, moments = _pretrained_statistics(model, normaliser)
+    schema = infer_source_schema(config, producer)
+    boxes = schema.boxes
+    chains.check(chain, schema.records)
+    if boxes is not None:
+        _check_boxes(config, boxes, chain)
+    if supports(normaliser, ChecksItself):
+        normaliser.check(chains.output_shapes(chain))
+    _check_training(config, schema)
+    _check_arrays(model, chain)
+    check_rollouts(config, model, normaliser, chain)
+    learner = plugins.load(config.learners.use, "learners.use")
+    _check_average(config, learner)
+    rule = _rule(config.reducer.rule)
+    gradients = _gradients_per_step(config, rule, learner)
+    _warn_of_unused_micro_batches(config, gradients)
+    optimizer = _optimizer(config, gradients)
+    if supports(learner, ChecksItself):
+        learner.check(model, optimizer, **learner_options(config, learner.check))
+    check_stages(config, rule, learner, model, optimizer)
+    _check_rule(rule, config.gradients)
+    averaging = _averaging(config, rule)
+    check_topology(config, rule, averaging)
+    reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
+    check_sharded_reducer(config, reducer, rule, averaging)
+    redundancy = _redundancy(config)
+    return Plan(
+        config=config,
+        producer=producer,
+        chain=chain,
+        assignment=assignment,
+        averaging=averaging,
+        redundancy=redundancy,
+        placement=_placement(config, redundancy),
+        compression=_compression(config, rule),
+        normaliser=normaliser,
+        model=model,
+        optimizer=optimizer,
+        rule=rule,
+        attacks={
+            i: _attack(spec, f"learners.attacks.{i}") for i, spec in config.learners.attacks.items()
+        },
+        reducer_attacks={
+            i: _attack(spec, f"reducer.attacks.{i}") for i, spec in config.reducer.attacks.items()
+        },
+        keep=_choice(config, "keep"),
+        draw=_choice(config, "draw"),
+        evict=_choice(config, "evict"),
+        shard=plugins.load(config.replay.use, "replay.use"),
+        learner=learner,
+        reducer=reducer,
+        boxes=boxes,
+        records=schema.records,
+        iterations=schema.iterations,
+        moments=moments,
+    )
+
+
+def _pretrained_statistics(model: Any, normaliser: Any) -> tuple[Any, Mapping[str, Array]]:
+    """Return the normaliser and its first moments, which `keep_statistics` loads and freezes."""
+    if not (supports(model, KeepsStatistics) and model.keep_statistics):
+        return normaliser, {}
+    if not hasattr(normaliser, "freeze_after"):
+        raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
+    moments = plugins.load("learners.replica.pretrained:pretrained_moments", "learners")(
+        ModelAttributes(model).init_from
+    )
+    return replace(normaliser, freeze_after=normaliser.freeze_after or 1), moments
+
+
+def _check_average(config: Config, learner: Any) -> None:
+    if config.learners.ema is None:
+        return
+    if config.learners.stages is not None or config.reducer.sends == "weights":
+        raise ConfigError(
+            "learners.ema needs learners that update the whole model. Remove it, or "
+            "learners.stages and reducer.sends: weights."
+        )
+    if "ema" not in (plugins.parameters_of(learner) or ("ema",)):
+        raise ConfigError(f"learners.ema: '{config.learners.use}' does not take the argument ema.")
+
+
+def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> Any:
+    """Build a plug-in, looking up a bare name in `module`."""
+    if isinstance(spec, str):
+        spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
+    plugin = plugins.build(spec, where)
+    plugins.check_protocol(plugin, protocol, where)
+    return plugin
+
+
+def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
+    if gradients < config.parts:
+        log.warning(
+            "replay.micro_batches: each step uses only %d of its %d micro-batches, because this "
+            "rule or learner class allows one gradient per learner. Set learners.count to %d.",
+            *(gradients, config.parts, config.parts),
+        )
+
+
+def _optimizer(config: Config, gradients: int) -> Any:
+    """Build the optimizer, scaled for the total batch size of a training step."""
+    optimizer = build_optimizer(config.learners)
+    batch_size = min(config.parts, gradients) * config.replay.batch_size
+    return batch_size_method(optimizer)(batch_size)
+
+
+def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
+    if spec is None:
+        return None
+    plugin = plugins.build(spec, where)
+    plugins.check_protocol(plugin, protocol, where)
+    return plugin
+
+
+def _averaging(config: Config, rule: Rule) -> Averaging:
+    """Build the all-reduce schedule and check that it supports the rule."""
+    asked = config.reducer
+    where = "reducer.averaging"
+    averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
+    if asked.count > 1 and not (RuleTraits.of(rule).by_column or isinstance(rule, Weighing)):
+        raise ConfigError(
+            f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
+            "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
+            "rule such as median or krum."
+        )
+    if not (_works_on_sums(rule) or isinstance(averaging, Cheapest | Direct)):
+        raise ConfigError(
+            f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
+            "gradients. Remove the key, or use the rule mean."
+        )
+    if asked.count > 1 and asked.replicas > 1 and isinstance(rule, Weighing):
+        raise ConfigError(
+            f"reducer.replicas: {rule} weights gradients by sums whose rounding varies across "
+            f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
+            "reducer.replicas or reducer.count."
+        )
+    if isinstance(averaging, Grid) and averaging.dimensions > MAX_GRID_DIMENSIONS:
+        raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
+    if isinstance(averaging, Mesh) and averaging.rows * averaging.columns > MAX_REDUCERS:
+        raise ConfigError(f"{where}: rows x columns must be at most {MAX_REDUCERS}.")
+    if not isinstance(averaging, Cheapest | Direct):
+        members = asked.count if asked.count > 1 else config.learners.count
+        averaging.plan(range(members), size=1, links=LinkCosts())
+    return averaging
+
+
+def _compression(config: Config, rule: Rule) -> Compression | None:
+    """Build the compression, which requires the mean."""
+    compression: Compression | None = _optional(
+        config.reducer.compression, Compression, "reducer.compression"
+    )
+    if compression is not None and not _works_on_sums(rule):
+        raise ConfigError(
+            "reducer.compression requires the rule mean, because other rules treat omitted values "
+            f"as zeros. This config has the rule {rule}."
+        )
+    return compression
+
+
+def _works_on_sums(rule: Rule) -> bool:
+    """Return whether a rule can be computed from partial sums of gradients."""
+    return RuleTraits.of(rule).of_sums
+
+
+def _reducer(config: Config) -> str:
+    return f"{RULES}.voted:VotedReducer" if config.reducer.votes else f"{RULES}.reducer:Reducer"
+
+
+def _redundancy(config: Config) -> Redundancy:
+    """Build the redundancy policy and check that there are enough learners."""
+    asked = config.reducer.redundancy
+    where = "reducer.redundancy"
+    if isinstance(asked, int):
+        return Always(copies_each=asked)
+    chosen: Redundancy = _named(asked, REDUNDANCY, Redundancy, where)
+    if chosen.least() > config.learners.count:
+        raise ConfigError(
+            f"{where}: {chosen} needs at least {chosen.least()} learners, but learners.count is "
+            f"{config.learners.count}."
+        )
+    return chosen
+
+
+def _placement(config: Config, redundancy: Redundancy) -> Placement:
+    """Build the placement and check that it can group this number of learners."""
+    placement: Placement = _named(
+        config.reducer.placement, PLACEMENTS, Placement, "reducer.placement"
+    )
+    if config.reducer.votes:
+        names = [f"learner-{i}" for i in range(config.learners.count)]
+        copies = redundancy.copies(config.parts, Evidence(max_byzantine=1), step=0, key="0")
+        placement.groups(names, copies, key="0")
+    return placement
+
+
+def _rule(spec: str | PlugIn) -> Rule:
+    names = plugins.load(f"{RULES}:NAMES", "reducer.rule")
+    if isinstance(spec, str) and ":" not in spec:
+        if spec not in names:
+            raise ConfigError(
+                f"reducer.rule: '{RULES}' has no "
+                f"{plugins.show(spec)}.{plugins.suggest_name(spec, names)} To set a rule's fields, "
+                f"write {{use: package.module:Name, ...}}."
+            )
+        spec = f"{RULES}:{spec}"
+    if isinstance(spec, str):
+        rule = plugins.load(spec, "reducer.rule")
+    else:
+        rule = plugins.build(spec, "reducer.rule")
+    if not callable(rule) or isinstance(rule, type):
+        raise ConfigError(
+            f"reducer.rule: '{spec}' is not a rule (k, d) -> (d,). Use one of {', '.join(names)}, "
+            "or {use: package.module:Name, ...}."
+        )
+    return rule  # type: ignore[no-any-return]
+
+
+def _check_rule(rule: Rule, gradients: int) -> None:
+    """Check that the rule produces an update when all gradients of a step arrive."""
+    try:
+        rule(np.zeros((gradients, 1), dtype=np.float32))
+    except DataError as e:
+        raise ConfigError(
+            f"reducer.rule cannot produce an update from {gradients} gradients per step: {e}"
+        ) from e
+
+
+def accepts_count(rule: Rule, gradients: int) -> bool:
+    """Return whether the rule produces an update from this many gradients."""
+    try:
+        some = np.arange(1, gradients + 1, dtype=np.float32)[:, None]
+        return bool(np.isfinite(rule(some)).all())
+    except Exception:  # a plug-in may raise anything when it has too few gradients
+        return False
+
+
+def _attack(spec: PlugIn, where: str) -> Attack:
+    attack = plugins.build(spec, where)
+    if not callable(attack) or isinstance(attack, type):
+        raise ConfigError(
+            f"{where}: '{spec['use']}' is not an attack on a single gradient. Learners in a run "
+            "cannot see each other's gradients; use an attack from learners.attacks."
+        )
+    return attack  # type: ignore[no-any-return]
+
+
+def _choice(config: Config, key: str) -> Any:
+    """Build the replay policy for `keep`, `draw` or `evict`."""
+    spec = getattr(config.replay, key)
+    where = f"replay.{key}"
+    method = f"{key}s"
+    if isinstance(spec, str):
+        spec = {"use": spec if ":" in spec else f"{CHOICES}:{spec}"}
+    choice = plugins.build(spec, where)
+    if not callable(getattr(choice, method, None)) or isinstance(choice, type):
+        raise ConfigError(
+            f"{where}: {choice!r} has no method '{method}'. See learners/replay_policies.py for "
+            "the available policies."
+        )
+    lag = choice.lag if supports(choice, HasLag) else None
+    prepare = config.replay.prefetch
+    if lag is not None and lag <= prepare:
+        raise ConfigError(
+            f"{where}: lag ({lag}) must be greater than replay.prefetch ({prepare}), or a batch "
+            "would wait for the losses of later steps."
+        )
+    return choice
+
+
+def _check_training(config: Config, schema: SourceSchema) -> None:
+    """Check that a source of known length is long enough for one training step."""
+    if schema.iterations is None or schema.boxes is None or config.source.ensemble is not None:
+        return
+    every = config.validation.every
+    held_out = len(range(every // 2, schema.iterations, every))  # as in partition.is_held_out
+    trained_on = schema.iterations - held_out
+    check_pacing(config, trained_on * schema.boxes)
+
+
+def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:
+    """Check that a stateful transform receives the same boxes in every iteration."""
+    moves = isinstance(assignment, RoundRobin | Balanced) and config.transforms.count > 1
+    layout = config.source.layout
+    members = config.source.ensemble is not None or (layout and layout.has_trajectories)
+    if members and chains.history_length(chain):
+        raise ConfigError(
+            "transforms.chain: a stage that remembers earlier iterations, such as History, would "
+            "mix the members of an ensemble. Use transforms.fields:NextStep with 'history'."
+        )
+    if moves and chains.history_length(chain):
+        raise ConfigError(
+            f"transforms.assignment: {type(assignment).__name__} gives a box to another actor in "
+            "each iteration, but a transform in the chain keeps state per box. Use "
+            "SameHostFirst, Slabs or transforms.count=1."
+        )
+
+
+def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...]) -> None:
+    for stage in chain:
+        wanted = stage.indices if supports(stage, HasBoxIndices) else ()
+        if wanted and max(wanted) >= boxes:
+            raise ConfigError(
+                f"transforms.chain: {type(stage).__name__} selects box {max(wanted)}; an iteration "
+                f"of source '{config.source.name}' has boxes 0 to {boxes - 1}."
+            )
+
+
+def _check_arrays(model: Any, chain: tuple[Transform, ...]) -> None:
+    """Check that the transforms produce every model input in the right shape."""
+    if not hasattr(model, "needs") or not hasattr(model, "build"):
+        raise ConfigError(
+            f"learners.model: {type(model).__name__} does not implement Model. See "
+            "learners/protocols.py."
+        )
+    made = chains.output_shapes(chain)
+    for name, shape in model.needs().items():
+        if name not in made:
+            raise ConfigError(
+                f"learners.model: {type(model).__name__} is trained on {plugins.show(name)}, but "
+                f"the transforms produce {plugins.show(sorted(made))}. Add a transform that "
+                "produces it."
+            )
+        if not chains.shapes_match(made[name], shape):
+            raise ConfigError(
+                f"learners.model: {type(model).__name__} needs '{name}' of shape {shape}, but the "
+                f"transforms produce {made[name]} (None means any length)."
+            )

@@ -1,0 +1,1 @@
+"""Start, watch and record the simulation of a run."""

@@ -1,0 +1,318 @@
+"""Connect to the source of a run, detect its loss, and restart it or wait for its return.
+
+The ledger treats each restart generation as a separate stream ("name", "name#2", ...), so that
+iterations which a restarted producer repeats are not confused with the earlier ones. The driver
+reads the connection details and passes them to the actors, which may not share its file system.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from pathlib import Path
+
+from workflow.config.loader import Config
+from workflow.driver.source.sources import Source
+from workflow.errors import StreamBroken, StreamTimeout
+from workflow.ingest import readers
+from workflow.ingest.coordinator import IngestCoordinator
+from workflow.state.journal import Journal
+from workflow.streams.files.series import resolve_source
+from workflow.streams.sst.contact import Contact
+from workflow.training.protocols import Progress
+from workflow.types import StreamState
+
+log = logging.getLogger(__name__)
+
+GRACE_S = 1.0  # for readers to find a producer's last iterations
+EXIT_S = 3.0  # time allowed to learn how a producer or reader exited
+
+
+class SourceSupervisor:
+    """Supervises the source of a run across its restart generations.
+
+    Args:
+        source: The origin of the stream. It must have been started.
+        ingest: Receives the connection details of each generation.
+        training: Gets extra steps while the producer is lost.
+        config: The run's config.
+        journal: The run's journal.
+
+    Attributes:
+        reconnections: The number of generations after the first that were reached.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        ingest: IngestCoordinator,
+        training: Progress,
+        config: Config,
+        journal: Journal,
+    ) -> None:
+        self.source = source
+        self._ingest = ingest
+        self._training = training
+        self._config = config
+        self._journal = journal
+        self.reconnections = 0
+        self._timeout_s = config.source.stream.open_timeout_s  # for connecting
+        self._extra_steps = 0  # from replay, while the producer was lost
+        self._logged_generation = 0  # the last whose loss was logged
+        self._warned_of_stall = False
+
+        # Values of time.monotonic:
+        self._deadline = 0.0  # for connecting
+        self._began_at = 0.0  # of the current generation
+        self._lost_at = 0.0
+        self._exit_seen_at: float | None = None  # of the producer of a stalled stream
+
+        # Parts of error messages, or "":
+        self._no_contact_reason = ""
+        self._stall_reason = ""  # once the stall has timed out
+        self._loss_reason = ""
+        self._reconnect_error = ""
+
+    def begin(self) -> None:
+        """Start the transform actors, which connect as soon as the stream exists."""
+        source = self._config.source
+        self._begin_generation(max(source.stream.open_timeout_s, source.idle_s or 0.0))
+
+    def produce(self) -> None:
+        """Step an inline producer. Its compile and compute time is not spent waiting for it."""
+        began = time.monotonic()
+        self.source.turn()
+        self._deadline += time.monotonic() - began
+
+    def watch(self) -> None:
+        """Check the connection, the producer and stalls, and keep training during an outage."""
+        ingest = self._ingest
+        ingest.status.producer_state = self.source.final_state()
+        if ingest.opened():
+            self._deadline = time.monotonic() + self._timeout_s  # for replacement readers
+        elif not ingest.over():
+            self._find_contact()
+        self._check_handshake()
+        self._watch_producer()
+        self._watch_stall()
+        broken = ingest.over() and ingest.status.state is StreamState.PRODUCER_LOST
+        if broken and not self._reconnect_error:
+            external_file = self._config.source.contact is not None and not self.source.live
+            why = "its output is incomplete" if external_file else "its stream broke"
+            self._log_loss(self.source.lost() or why)
+            if self.source.may_come_again():
+                self._next_generation()
+        self._train_meanwhile()
+
+    # ------------------------------------------------------------ connecting
+
+    def _begin_generation(self, timeout_s: float) -> None:
+        source = self._config.source
+        if source.contact is None:
+            # The run's own producer imports, compiles and computes before it opens the stream. Its
+            # exit is noticed, so until then it is only stalled.
+            timeout_s = max(timeout_s, source.stream.lost_timeout_s)
+        self._began_at = time.monotonic()
+        self._timeout_s = timeout_s
+        self._deadline = self._began_at + timeout_s
+        self._exit_seen_at = None
+        self._loss_reason = self._loss_reason or self._stall_reason
+        self._stall_reason = ""
+        self._warned_of_stall = False
+        self._ingest.begin_stream(self.source.name)
+
+    def _next_generation(self) -> None:
+        """Advance to the next restart generation, keeping the ledger entries of the last."""
+        action = self.source.again()
+        self._extra_steps = 0
+        self._journal.write(
+            f"producer/{action}",
+            epoch=self.source.epoch,
+            stream=self.source.name,
+            value=self.source.patience_s,
+        )
+        self._begin_generation(self.source.patience_s)
+
+    def _find_contact(self) -> None:
+        """Poll for connection details, which may replace stale ones, until the timeout."""
+        ingest = self._ingest
+        contact, self._no_contact_reason = self.source.look()
+        if contact is not None and contact != ingest.contact:
+            self._use_contact(contact)
+        untried = ingest.contact is not None and not ingest.refusal
+        if time.monotonic() <= self._deadline or untried or ingest.opening():
+            return  # the coordinator has its own timeout for readers that are slow to start
+        why = ingest.refusal or self._no_contact_reason
+        problem = self._with_missing_streams(f"no writer within {self._timeout_s:g} s ({why})")
+        if self.source.epoch == self.source.first:
+            raise StreamTimeout(
+                f"Stream '{self.source.name}': {problem}. Producer status: "
+                f"{self.source.sign_of_life()}. Start the writer, and check the path and that both "
+                "sides use the same version of ADIOS2. To wait longer, "
+                f"raise {self._timeout_key()}."
+            )
+        self._reconnect_error = f"; reconnecting failed: {problem}"
+        ingest.give_up()
+
+    def _use_contact(self, contact: Contact) -> None:
+        if self._config.source.contact is None:  # the run's own producer has started
+            self._timeout_s = self._config.source.stream.open_timeout_s
+            self._deadline = time.monotonic() + self._timeout_s
+        if self.source.epoch > self.source.first and self._ingest.contact is None:
+            self.reconnections += 1
+        self._ingest.set_contact(contact)
+        self._journal.write(
+            "stream/reach",
+            value=self.source.epoch,
+            stream=self.source.name,
+            waited_s=time.monotonic() - self._began_at,
+            age_s=contact.age_s(),
+        )
+
+    def _timeout_key(self) -> str:
+        """Return the config key that set the current timeout."""
+        stream = self._config.source.stream
+        if self._timeout_s == stream.open_timeout_s:
+            return "source.stream.open_timeout_s"
+        if self._timeout_s == stream.lost_timeout_s:
+            return "source.stream.lost_timeout_s"
+        return "source.idle_timeout_s"
+
+    def _with_missing_streams(self, problem: str) -> str:
+        missing = self._ingest.stream_join.missing()
+        return f"{problem}; {missing}" if missing else problem
+
+    def _check_handshake(self) -> None:
+        """Restart a producer whose reader died while connecting. No data has been sent yet."""
+        failure = self._ingest.handshake_failure
+        if failure and not self._ingest.in_flight.begun and self.source.may_start_anew():
+            self._log_loss(failure)
+            self._next_generation()
+
+    # ------------------------------------------------------------ stalls
+
+    def _watch_stall(self) -> None:
+        stalled_s = self._ingest.status.stalled_s()
+        if stalled_s <= 0:
+            return
+        begun = self._ingest.in_flight.begun
+        final_state = self._ingest.status.producer_state
+        if final_state is not None and self.source.live and begun:
+            self._end_after_grace(final_state)
+            return
+        missing = self._ingest.stream_join.missing()
+        if not self._warned_of_stall and (missing or not begun):
+            self._warn_of_stall(missing, begun=begun)
+        source = self._config.source
+        if source.follow and not self.source.live and not missing:
+            return  # the readers apply the idle timeout; they see whether a file still grows
+        if source.ensemble is not None:
+            return  # members may wait in a batch queue; each has its own timeout
+        if missing and not begun:
+            limit_s = source.stream.open_timeout_s
+            key = "source.stream.open_timeout_s"
+        else:
+            limit_s = source.stream.lost_timeout_s
+            key = "source.stream.lost_timeout_s"
+        if stalled_s <= limit_s:
+            return
+        self._stall_reason = f"stalled for {stalled_s:.0f} s ({key})"
+        if not begun:
+            self._stall_reason += f": {self._no_first_iteration()}"
+        elif missing:
+            self._stall_reason += f": {missing}"
+        self._log_loss(self._stall_reason)
+        self.source.give_up()
+        self._ingest.give_up()
+
+    def _end_after_grace(self, final_state: StreamState) -> None:
+        """End a stream whose producer is gone. The engine does not report a death during close."""
+        now = time.monotonic()
+        self._exit_seen_at = self._exit_seen_at or now
+        # A call of poll_and_transform that finds nothing returns within POLL_WAIT_S.
+        busy = readers.any_processing(self._ingest.readers.values(), "poll_and_transform")
+        if not busy and now - self._exit_seen_at > GRACE_S:
+            self._ingest.give_up(final_state)
+
+    def _warn_of_stall(self, missing: str, *, begun: bool) -> None:
+        self._warned_of_stall = True
+        if begun:
+            event = "stream/no_partner"
+            why = f"no new iterations, and {missing}"
+        else:
+            event = "stream/no_first_iteration"
+            why = self._no_first_iteration()
+        self._journal.write(event, stream=self.source.name, why=why)
+        log.warning("stream '%s': %s", self.source.name, why)
+
+    def _no_first_iteration(self) -> str:
+        waited_s = self._ingest.status.stalled_s() + self._config.source.stream.idle_timeout_s
+        status = self.source.sign_of_life()
+        return self._with_missing_streams(
+            f"no first iteration after {waited_s:.0f} s; producer status: {status}"
+        )
+
+    # ------------------------------------------------------------ producer loss
+
+    def _watch_producer(self) -> None:
+        """Detect a producer that died before its first iteration, which no reader would report."""
+        why = self.source.lost()
+        if not why:
+            return
+        self._log_loss(why)
+        ingest = self._ingest
+        if ingest.over() or ingest.in_flight.begun:
+            return  # the readers report the loss after draining the stream
+        if not self.source.live and ingest.contact is not None:
+            return  # it left a file that the readers have yet to open
+        if self.source.may_come_again():
+            ingest.give_up()
+        elif not ingest.iterations and time.monotonic() - self._lost_at > EXIT_S:
+            ingest.give_up()
+            raise StreamBroken(f"the producer ended before its first iteration: {why}")
+
+    def _train_meanwhile(self) -> None:
+        """Continue training from the replay buffers while the producer is lost."""
+        may_train = self._extra_steps < self._config.limits.steps_while_lost
+        if not (may_train and self._ingest.producer_absent()):
+            return
+        pacing = self._training.feed.pacing
+        if self._training.idle() and pacing.warm:
+            self._extra_steps += 1
+            pacing.extra += 1
+
+    def _log_loss(self, why: str) -> None:
+        """Log the loss of the producer, once per restart generation."""
+        if self._logged_generation >= self.source.epoch:
+            return
+        self._logged_generation = self.source.epoch
+        self._lost_at = time.monotonic()
+        self._loss_reason = "" if why == self._stall_reason else why
+        self._journal.write("producer/lost", why=why, epoch=self.source.epoch)
+        log.warning("the producer was lost: %s", why)
+
+    def lost_for_good(self) -> str:
+        """Return why the producer is permanently lost. Called after training on all its data."""
+        self.source.wait_gone(EXIT_S)
+        reasons = [self._stall_reason, self.source.lost() or self._loss_reason]
+        history = "; then ".join(filter(None, reasons))
+        return f"the producer was lost: {history}{self._reconnect_error}"
+
+    def after_the_end(self) -> str:
+        """Describe a producer failure after the stream closed normally, or return ""."""
+        self.source.wait_gone(EXIT_S)
+        source = self._config.source
+        if source.follow and not self.source.live:
+            path = resolve_source(Path(str(source.contact)), source.stream.engine)
+            if not path.is_dir():  # a BP folder or an archive marks its own end
+                log.warning(
+                    "Stopped following %s after %g s without new output. If the simulation is "
+                    "still running, raise source.idle_timeout_s.",
+                    source.contact,
+                    source.idle_timeout_s,
+                )
+        why = self.source.lost()
+        if not why:
+            return ""
+        self._log_loss(why)
+        return f"no data is missing, but the producer failed after closing the stream: {why}"

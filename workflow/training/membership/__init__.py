@@ -1,0 +1,1 @@
+"""Start the learners, keep their weights equal, and replace those that fail."""

@@ -1,0 +1,157 @@
+"""Find the weights that most learners have, so that no faulty one passes its own on."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from workflow.digests import digest_of_weights
+from workflow.errors import QuorumError
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorHandle
+from workflow.training.membership.learner_registry import LearnerRegistry
+
+log = logging.getLogger(__name__)
+
+
+class WeightAgreement:
+    """Collects and compares the digests of the learners' weights."""
+
+    def __init__(self, driver: DriverContext, learners: LearnerRegistry) -> None:
+        self._driver = driver
+        self._learners = learners
+        # The latest (number of steps, digest) by learner, including dead learners.
+        self._reported: dict[str, tuple[int, str]] = {}
+
+    def record(self, digests: Mapping[str, str]) -> None:
+        """Journal the digests that learners have after the current step; "" is ignored."""
+        steps = self._learners.steps
+        journal = self._driver.journal
+        for name, digest in digests.items():
+            if digest:
+                self._reported[name] = (steps, digest)
+                journal.write("weights/digest", step=steps - 1, learner=name, value=digest)
+
+    def forget(self, name: str) -> None:
+        self._reported.pop(name, None)
+
+    def forget_all(self) -> None:
+        self._reported.clear()
+
+    def divergence_error(self, digests: Mapping[str, str]) -> QuorumError:
+        """Journal that the current digests have no majority, and return the error for that."""
+        step = self._learners.steps - 1
+        why = ", ".join(f"{name} has {digest[:8]}" for name, digest in sorted(digests.items()))
+        self._driver.journal.write("learner/diverged", step=step, why=why)
+        return QuorumError(
+            f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
+            "Check that the model and optimizer are deterministic and change weights only in "
+            "the optimizer step. On mixed hardware, set reducer.sends=weights."
+        )
+
+    def doubt(self, name: str) -> None:
+        """Stop using a learner as a source of state."""
+        why = "returned weights that differ from the majority's"
+        step = self._learners.steps
+        self._driver.journal.write("learner/doubted", learner=name, why=why, step=step)
+        log.warning("%s %s", name, why)
+        self._learners.doubted.add(name)
+
+    def request_digest(self, take: Callable[[str], None]) -> None:
+        """Call `take` with the majority weight digest of the in-sync learners, or "" if none.
+
+        Dead learners count with the digest they reported for the current step; otherwise a
+        Byzantine worker could outvote the last honest one. Unresponsive learners are killed.
+        """
+        learners = self._learners
+        asked = learners.in_step()
+        reported = {
+            name: digest
+            for name, (steps, digest) in self._reported.items()
+            if steps == learners.steps
+        }
+        of_absent = [digest for name, digest in reported.items() if name not in asked]
+        voters = len(asked) + len(of_absent)
+        replies: dict[str, str] = {}
+        delivered = False
+
+        def on_reply(name: str, digest: str) -> None:
+            nonlocal delivered
+            replies[name] = digest
+            most_common, count = Counter([*of_absent, *replies.values()]).most_common(1)[0]
+            agreed = most_common if 2 * count > voters else ""
+            if not delivered and (agreed or len(replies) == len(asked)):
+                delivered = True
+                take(agreed)
+
+        def on_failure(node: ActorHandle, error: Exception) -> None:
+            learners.failed(node, error)
+            on_reply(node.name, reported.get(node.name, ""))
+
+        for name in asked:
+            node = learners.members[name].node
+            call = self._driver.executor.call(node, "digest")
+            failed = partial(on_failure, node)
+            self._driver.dispatcher.expect(
+                call, partial(on_reply, name), failed, learners.silent_s, raised=failed
+            )
+        if not asked:
+            take("")
+
+    def request_state(self, take: Callable[[Any], None]) -> None:
+        """See `LearnerRegistry.state`. Without any trusted learner, it is the checkpoint's."""
+        learners = self._learners
+        source = learners.source()
+        if source is None:
+            take(learners.saved_state)
+            return
+        call = self._driver.executor.call(source.node, "state")
+
+        def on_verified(matches: bool, digest: str) -> None:
+            if matches:
+                take(call.reference)
+            else:
+                self.doubt(source.name)
+                self.request_state(take)
+
+        def on_failure(error: Exception) -> None:
+            learners.failed(source.node, error)
+            self.request_state(take)
+
+        check = DigestCheck(on_verified)
+        self._driver.dispatcher.expect(
+            call,
+            lambda state: check.set_actual(digest_of_weights(state)),
+            on_failure,
+            within_s=learners.silent_s,
+            raised=on_failure,
+        )
+        self.request_digest(check.set_expected)
+
+
+class DigestCheck:
+    """Compares the digest of some weights with the majority's, whichever arrives first.
+
+    Args:
+        done: Receives whether they match, and the actual digest. Anything matches "".
+    """
+
+    def __init__(self, done: Callable[[bool, str], None]) -> None:
+        self._done = done
+        self._expected: str | None = None
+        self._actual: str | None = None
+
+    def set_expected(self, digest: str) -> None:
+        self._expected = digest
+        self._compare()
+
+    def set_actual(self, digest: str) -> None:
+        self._actual = digest
+        self._compare()
+
+    def _compare(self) -> None:
+        if self._expected is not None and self._actual is not None:
+            self._done(self._expected in ("", self._actual), self._actual)

@@ -1,0 +1,405 @@
+"""Schedule sample insertions and batch draws on the replay shards.
+
+Their order follows from the counts in `workflow.training.replay.pacing`, so with a fixed replay
+ratio it is independent of timing. Batches are drawn `replay.prefetch` steps ahead of the learners,
+or further if they train in blocks. While the learners have enough to do, the work for the shards is
+held back, so that more of it shares a call.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import islice, takewhile
+from typing import Any
+
+from workflow import stored
+from workflow.errors import BillowError, PayloadLost
+from workflow.ingest.iteration import InFlightIteration
+from workflow.protocols import Normaliser
+from workflow.recipes import BatchRecipe
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.state.ledger import BoxOutcome
+from workflow.training.replay.pacing import Pacing
+from workflow.training.replay.replay_shards import ShardSupervisor
+from workflow.training.replay.shard_requests import ShardRequests
+from workflow.training.replay.shard_server import BatchLoss, BatchManifest
+from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
+from workflow.training.replay.shard_work import PreparedStep as PreparedStep
+from workflow.types import Array, Batch, Key
+
+DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
+OPTIONAL_QUEUE = 4  # times `prepare`: the longest queue that may get a step which is not due
+
+
+class BatchScheduler:
+    """Drives the replay shards, and keeps the queue of the coming steps' micro-batches.
+
+    Args:
+        driver: The run's shared services.
+        pacing: Counts the samples, and the steps that they call for.
+        normaliser: Merges the statistics of the inserted samples.
+        start: Starts the shard with a given name.
+        prepare: The number of steps that are always drawn ahead.
+        lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
+        on_loss: Receives the samples and the loss of each micro-batch that was trained on.
+        capacity: See `ShardSupervisor`.
+        checkpointed: See `ShardSupervisor`; it receives the shard's index.
+
+    Attributes:
+        moments: The normalisation statistics of all inserted samples.
+        held_out: For each new validation iteration, references to lists of its samples.
+        losses: Those that the shards have yet to get, by step and micro-batch.
+    """
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        *,
+        pacing: Pacing,
+        normaliser: Normaliser | None,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+        prepare: int,
+        lag: int = 0,
+        on_loss: Callable[[Sequence[Key], float], None] | None = None,
+        capacity: int = 0,
+        checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
+    ) -> None:
+        self._executor = driver.executor
+        self._ledger = driver.ledger
+        self._journal = driver.journal
+        self._normaliser = normaliser
+        self._prepare = prepare
+        self._lag = lag
+        self._on_loss = on_loss
+        self.pacing = pacing
+        self.moments: Mapping[str, Array] = {}
+        self.held_out: list[list[Any]] = []
+        self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
+        self._prepared: deque[PreparedStep] = deque()
+        self._in_training = 0  # the first so many prepared steps are with the learners
+        self._batches_made = 0  # steps that were drawn in total
+        self._batches_before = 0  # the same at the last insertion
+        self._horizon = 0  # steps before this one may be drawn beyond `prepare`
+        self._repeats_until = 0  # steps before this one were taken once already
+        self._shards = [
+            ShardSupervisor(
+                driver,
+                partial(start, f"shard-{part}"),
+                capacity=capacity,
+                checkpointed=partial(checkpointed, part),
+            )
+            for part in range(pacing.parts)
+        ]
+        self._requests = ShardRequests(driver, self._shards, lambda: self.moments)
+        self._checked = self.shards  # the actors when `redraw_lost` last ran
+
+    @property
+    def shards(self) -> list[ActorHandle]:
+        """The actors of the replay shards, by index."""
+        return [shard.node for shard in self._shards]
+
+    @property
+    def step_bytes(self) -> int:
+        """The memory that a step's micro-batches take besides the replay buffers, or 0 at first."""
+        manifest = self._requests.latest
+        if manifest is None:
+            return 0
+        size_bytes = manifest.size_bytes
+        if manifest.by_reference:  # a recipe keeps alive only what is evicted while it waits
+            uses = len(manifest.samples) * self.pacing.batches_per_sample
+            size_bytes = int(size_bytes / max(1.0, uses))
+        return size_bytes * self.pacing.parts
+
+    # ------------------------------------------------------------ inserting and drawing
+
+    def turn(self, ready: deque[InFlightIteration]) -> None:
+        """Insert iterations from `ready` and draw, until nothing is due or the queue is full."""
+        self.discard_lost()
+        self._draw_repeated()
+        if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
+            if not self.pacing.holds(len(ready)):
+                self._insert(ready)
+            ready = deque()
+        due: list[PreparedStep] = []
+        while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
+            step_owed = self.pacing.owed > self._batches_made
+            if step_owed or (not ready and self._optional_step()):
+                due.append(PreparedStep(step=self._batches_made))
+                self._prepared.append(due[-1])
+                self._batches_made += 1
+            elif ready:
+                self._draw(due)
+                due = []
+                self._insert(ready)
+            else:
+                break
+        self._draw(due)
+        if not self._may_wait():
+            self._requests.flush()
+
+    def look_ahead(self, finished: int, horizon: int) -> None:
+        """Allow drawing for the steps before `horizon`, given the number of finished steps."""
+        if self._lag:  # a later draw needs a loss that is not known yet
+            horizon = min(horizon, finished + self._lag)
+        self._horizon = horizon
+
+    def note_training(self, steps: int) -> None:
+        """Record how many of the next steps the learners have, whenever a block starts or ends."""
+        block_ended = steps < self._in_training
+        self._in_training = steps
+        if block_ended:
+            self._requests.flush()
+
+    def _may_wait(self) -> bool:
+        """Return whether more work can join the unsent before the learners need it."""
+        if not self._in_training or self._batches_made >= self._horizon:
+            return False
+        draws = [work for work in self._requests.unsent if isinstance(work, Draw)]
+        unsent_steps = sum(len(draw.steps) for draw in draws)
+        sent_steps = len(self._prepared) - unsent_steps
+        insertions = len(self._requests.unsent) - len(draws)  # their samples take memory meanwhile
+        return insertions <= unsent_steps + 1 and 2 * unsent_steps <= sent_steps
+
+    def _optional_step(self) -> bool:
+        """Grant an extra step only into a short queue, since a new sample has to wait for it."""
+        return len(self._prepared) < OPTIONAL_QUEUE * self._prepare and self.pacing.go_on()
+
+    def _draw(self, due: Sequence[PreparedStep]) -> None:
+        if not due:
+            return
+        for prepared in due:
+            prepared.requested = True
+        losses = [self.losses.pop(prepared.step - self._lag, {}) for prepared in due]
+        self._requests.unsent.append(Draw(due, self.moments, losses))
+
+    def _insert(self, ready: deque[InFlightIteration]) -> None:
+        """Insert iterations, oldest first, until a batch is due."""
+        packs: list[tuple[Any, ...]] = []  # each has the samples of one actor, by shard
+        before = [*self.pacing.per_shard]
+        while ready and self.pacing.owed <= self._batches_made:
+            iteration = ready.popleft()
+            self._note_pace(iteration, waiting=len(ready))
+            self._enter(iteration)
+            if not iteration.held_out:
+                packs += iteration.packs
+        if packs:
+            by_shard = dict(enumerate(zip(*packs, strict=True)))
+            counts = {part: n - before[part] for part, n in enumerate(self.pacing.per_shard)}
+            self._requests.unsent.append(Insertion(by_shard, counts))
+
+    def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
+        """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
+        if self.pacing.most:
+            self._journal.write(
+                "replay/pace",
+                value=self._batches_made - self._batches_before,
+                step=self._batches_made,
+                iteration=iteration.number,
+                waiting=waiting,
+            )
+            self._batches_before = self._batches_made
+
+    def _enter(self, iteration: InFlightIteration) -> None:
+        """Update the ledger, moments and pacing for an iteration before it is inserted."""
+        if iteration.held_out:
+            self.held_out.append([samples for pack in iteration.packs for samples in pack])
+            for key in iteration.made:
+                self._ledger.end(key, BoxOutcome.HELD_OUT)
+            return
+        if self._normaliser is not None:
+            for key in sorted(iteration.moments):
+                self.moments = self._normaliser.merge(self.moments, iteration.moments[key])
+        shards = [iteration.shards[key.box] for key in iteration.made]
+        self.pacing.insert(shards)
+        self._journal.write(
+            "sample/insert", value=len(shards), step=iteration.number, time_s=iteration.time_s
+        )
+
+    # ------------------------------------------------------------ the queue of steps
+
+    def peek(self, count: int) -> list[PreparedStep]:
+        """Return up to `count` of the next steps, as far as their micro-batches are ready."""
+        parts = self.pacing.parts
+        coming = islice(self._prepared, count)
+        return [*takewhile(lambda prepared: len(prepared.manifests) == parts, coming)]
+
+    def take(self) -> PreparedStep | None:
+        """Pop the next step if all its micro-batches are ready."""
+        return self._prepared.popleft() if self.peek(1) else None
+
+    @property
+    def next_step(self) -> int:
+        """The step that `take` returns next."""
+        return self._prepared[0].step if self._prepared else self._batches_made
+
+    def idle(self) -> bool:
+        """Return whether every step that is due has been drawn and taken."""
+        return not self._prepared and self._batches_made >= self.pacing.owed
+
+    def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
+        """Enter in the ledger that a step has trained on these of its micro-batches."""
+        recent: list[Key] = []
+        replayed: list[Key] = []
+        for part in parts:
+            manifest = prepared.manifests[part]
+            recent += manifest.samples[: manifest.recent]
+            replayed += manifest.samples[manifest.recent :]
+        if self.rewound:
+            self._ledger.readmit(recent + replayed)
+        first_used = self._ledger.trained(recent, replayed)
+        return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
+
+    def note_losses(self, prepared: PreparedStep, losses: Iterable[tuple[int, float]]) -> None:
+        """Record (micro-batch, loss) pairs. Loss-prioritised shards get them `lag` steps later."""
+        wanted = self._lag or self._on_loss is not None
+        if not wanted or prepared.step < self._repeats_until:
+            return
+        for part, loss in losses:
+            samples = prepared.manifests[part].samples
+            if self._on_loss is not None:
+                self._on_loss(samples, loss)
+            if self._lag:
+                by_shard = self.losses.setdefault(prepared.step, {})
+                by_shard.setdefault(part, []).append((samples, loss))
+
+    def skip_to(self, step: int) -> None:
+        """Continue with a later step, without reducing the steps that the samples call for."""
+        self.pacing.extra += step - self.next_step
+        self._prepared.clear()
+        self.losses.clear()
+        self._batches_made = self._batches_before = step
+
+    def cancel_due_steps(self) -> None:
+        """Take no step until new samples arrive, because replay is empty."""
+        self._batches_made = self._batches_before = self.next_step
+        self._prepared.clear()
+        self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
+
+    # ------------------------------------------------------------ failures
+
+    @property
+    def rewound(self) -> bool:
+        """Whether a shard or the training went back, so that "untrained" may not be final."""
+        return bool(self._repeats_until) or any(shard.rewound for shard in self._shards)
+
+    def repeat(self, steps: Sequence[PreparedStep]) -> None:
+        """Queue finished steps again. Those without micro-batches get new ones from replay."""
+        if steps:
+            self._prepared.extendleft(reversed(steps))
+            self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
+            self._horizon = 0
+            self.redraw_lost(suspected=True)
+
+    def _draw_repeated(self) -> None:
+        """Draw for repeated steps as their turn comes, so that they do not fill the memory."""
+        if not self._prepared or self.next_step >= self._repeats_until:
+            return
+        ahead = max(self._prepare, self._horizon - self.next_step)
+        for prepared in islice(self._prepared, ahead):
+            if not prepared.requested:
+                self._draw([prepared])
+
+    def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
+        """Replace a failed shard."""
+        self._shards[part].lose(node, error)
+
+    def redraw_lost(self, *, suspected: bool = False) -> None:
+        """Draw again the prefetched micro-batches that were lost with their machine.
+
+        They are checked after a shard was replaced, or if a loss is `suspected`.
+        """
+        before = self._checked
+        self._checked = self.shards
+        must_discard = self._requests.by_reference  # or a new draw could have lost frames again
+        for part, node in enumerate(self._checked):
+            if not suspected and node is before[part]:
+                continue
+            for prepared in islice(self._prepared, self._in_training, None):
+                if part not in prepared.batches or self._exists(prepared.batches[part]):
+                    continue
+                if must_discard:
+                    self._requests.discard_lost()
+                    must_discard = False
+                del prepared.batches[part]
+                del prepared.manifests[part]
+                self._requests.draw_again(prepared, part)
+
+    def discard_lost(self) -> None:
+        """Remove the samples and micro-batches whose stored frames died with a machine."""
+        requests = self._requests
+        if not requests.by_reference:
+            return
+        nodes_lost = self._executor.nodes_lost()
+        if nodes_lost != requests.nodes_lost:
+            requests.nodes_lost = nodes_lost
+            requests.discard_lost()
+            self.redraw_lost(suspected=True)
+
+    def discard_damaged(self) -> None:
+        """After `load_state`, remove the samples and micro-batches that lack frames."""
+        self._requests.discard_lost(DAMAGED)
+        self.redraw_lost(suspected=True)
+
+    def _exists(self, payload: Any) -> bool:
+        """Return whether a micro-batch and all of its frames still exist."""
+        try:
+            batch = self._executor.fetch(payload)
+        except PayloadLost:
+            return False
+        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
+
+    # ------------------------------------------------------------ checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return the JSON-compatible state. Call this after all shards have replied."""
+        return {
+            "pacing": self.pacing.state(),
+            "made": self._batches_made,
+            "rewound": self.rewound,
+            "repeats_until": self._repeats_until,
+            "prepared": [*map(_describe, self._prepared)],
+            "losses": [(step, [*by_shard.items()]) for step, by_shard in self.losses.items()],
+        }
+
+    def batches(self) -> dict[str, Any]:
+        """Return references to the prefetched micro-batches, keyed by "step/index"."""
+        return {
+            f"{prepared.step}/{part}": batch
+            for prepared in self._prepared
+            for part, batch in prepared.batches.items()
+        }
+
+    def load_state(
+        self,
+        state: Mapping[str, Any],
+        batches: Mapping[str, Batch | BatchRecipe],
+        shards: Sequence[Any],
+    ) -> None:
+        """Restore an unused scheduler; `shards` holds the state of each replay shard."""
+        self.pacing.load_state(state["pacing"])
+        self._batches_made = self._batches_before = state["made"]
+        self._repeats_until = state.get("repeats_until", 0)
+        self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
+        for saved in state["prepared"]:
+            prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
+            for part, manifest in saved["manifests"].items():
+                prepared.manifests[int(part)] = BatchManifest.from_mapping(manifest)
+                if batch := batches.get(f"{saved['step']}/{part}"):
+                    prepared.batches[int(part)] = self._executor.keep(batch)
+            self._prepared.append(prepared)
+        for shard, contents in zip(self._shards, shards, strict=True):
+            shard.load_state(contents)
+            shard.rewound = state.get("rewound", False)
+            self._requests.by_reference |= stored.any_stored(contents)
+
+
+def _describe(prepared: PreparedStep) -> dict[str, Any]:
+    """Return a step's entry in the scheduler's state."""
+    manifests = {
+        part: {"step": prepared.step, "part": part, **manifest.to_mapping()}
+        for part, manifest in prepared.manifests.items()
+    }
+    return {"step": prepared.step, "manifests": manifests}

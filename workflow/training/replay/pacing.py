@@ -1,0 +1,148 @@
+"""Decide how many training steps are due from the number of samples received.
+
+    steps due = floor((samples - samples at the start) * batches_per_sample / parts)
+
+Each sample goes to one of `parts` shards, so every shard serves `batches_per_sample` batches per
+inserted sample. The rule uses only counts, which makes the order of insertions and batches
+independent of timing.
+
+If `most` exceeds `batches_per_sample`, timing does matter: while no new sample is waiting, extra
+batches are drawn, up to `most` for each of the latest samples. Learners then train more on a slow
+simulation, and hold up a fast one less.
+
+With a stall budget, new samples wait for those extra batches too, but only while the budget lasts.
+A fixed rate then counts as `most`, and no batch is owed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from workflow.config.loader import Config
+from workflow.config.schema import ReplayRatioRange
+from workflow.errors import ConfigError
+from workflow.training.replay.stall_budget import StallBudget
+
+
+@dataclass
+class Pacing:
+    """Counts samples and computes the number of training steps that are due."""
+
+    parts: int
+    batches_per_sample: float
+    first_samples: int  # required in every shard before the first training step
+    most: float = 0.0  # batches per sample while no sample is waiting; 0 disables this
+    budget: StallBudget | None = None
+    per_shard: list[int] = field(init=False)
+    samples: int = 0
+    extra: int = 0  # additional steps granted while the stream was lost, or taken on data now lost
+    after_end: int = 0  # additional steps granted after the stream ended
+    _more: int = 0  # steps taken while no sample was waiting
+    _spare: float = 0.0  # such steps that may still be taken
+    _start: float | None = None  # sample count when the first step became possible
+
+    def __post_init__(self) -> None:
+        if max(self.batches_per_sample, self.most) <= 0 or self.parts < 1:
+            raise ConfigError(
+                f"replay.batches_per_sample must be greater than 0 (got {self.batches_per_sample})."
+            )
+        self.per_shard = [0] * self.parts
+
+    def insert(self, shards: Sequence[int]) -> None:
+        """Count one new sample for each listed shard index."""
+        for shard in shards:
+            self.per_shard[shard] += 1
+        self.samples += len(shards)
+        if self._start is None and min(self.per_shard) >= self.first_samples:
+            self._start = self.samples - 1
+        if self.warm:
+            further = max(0.0, self.most - self.batches_per_sample)
+            new = len(shards) * further / self.parts
+            # Under a budget, a whole queue of iterations may be inserted at once.
+            kept = 2 * self.budget.queue * new if self.budget else 0.0
+            self._spare = min(self._spare, self._spare % 1 + kept) + new
+
+    def holds(self, waiting: int) -> bool:
+        """Return whether the stall budget lets `waiting` iterations wait for extra steps."""
+        return self.budget is not None and self.budget.holds(waiting, wanted=self._spare >= 1)
+
+    def go_on(self) -> bool:
+        """Grant one extra step while no new sample is waiting; return False if none is left."""
+        if self._spare < 1:
+            return False
+        self._spare -= 1
+        self._more += 1
+        return True
+
+    def state(self) -> dict[str, Any]:
+        """Return the counters for a checkpoint."""
+        names = ("per_shard", "samples", "extra", "after_end", "batches_per_sample")
+        own = {"start": self._start, "more": self._more, "spare": self._spare}
+        return {**own, **{name: getattr(self, name) for name in names}}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the counters. A changed `batches_per_sample` applies to future samples only."""
+        self.per_shard, self.samples = [*state["per_shard"]], state["samples"]
+        self.extra, self._start = state["extra"], state["start"]
+        self.after_end = state.get("after_end", 0)  # not in older checkpoints
+        self._more, self._spare = state["more"], state["spare"]
+        if self._start is not None and state["batches_per_sample"] != self.batches_per_sample:
+            earlier = (self.samples - self._start) * state["batches_per_sample"]
+            if self.batches_per_sample:
+                self._start = self.samples - earlier / self.batches_per_sample
+            else:
+                self._more += int(earlier / self.parts)
+
+    @property
+    def warm(self) -> bool:
+        return self._start is not None
+
+    @property
+    def owed(self) -> int:
+        """The total number of training steps due so far."""
+        return self.steps_for(self.samples, after_end=self.after_end)
+
+    def steps_for(self, samples: int, *, after_end: int) -> int:
+        """Return the steps due for a number of samples, including all steps that were granted."""
+        if self._start is None:
+            return self.extra
+        new = samples - self._start
+        return int(new * self.batches_per_sample / self.parts) + self.extra + after_end + self._more
+
+
+def make_pacing(config: Config) -> Pacing:
+    """Create the pacing for a config."""
+    replay, asked = config.replay, config.replay.batches_per_sample
+    least, most = (asked.min, asked.max) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
+    source, budget = config.source, None
+    from_files = source.contact is not None and source.stream.engine != "sst"  # no writer waits
+    if replay.stall_budget is not None and not from_files:
+        budget = StallBudget(replay.stall_budget, queue=config.transforms.prefetch)
+        least, most = (least, most) if most else (0.0, least)
+    return Pacing(
+        parts=config.parts,
+        batches_per_sample=least,
+        first_samples=min(max(1, replay.batch_size // 2), replay.recent),
+        most=most,
+        budget=budget,
+    )
+
+
+def check_pacing(config: Config, samples: int) -> None:
+    """Raise ConfigError if this many samples are too few for one training step."""
+    pacing = make_pacing(config)
+    # With samples spread evenly, this one is the first after which every shard has enough.
+    first = config.parts * pacing.first_samples
+    rate = pacing.batches_per_sample or pacing.most
+    steps = (samples - first + 1) * rate / config.parts
+    if samples >= first and (steps >= 1 or config.limits.steps_after_end):
+        return
+    raise ConfigError(
+        f"replay: the run would take no training step. The source provides at most {samples} "
+        f"training samples; each of the {config.parts} shards needs {pacing.first_samples} to "
+        f"start, and then serves {rate:g} batches per sample. Stream more "
+        "iterations, lower replay.micro_batches or replay.batch_size, or raise "
+        "replay.batches_per_sample."
+    )

@@ -1,0 +1,1 @@
+"""Keep the validation samples, and have the learners score them."""

@@ -1,0 +1,259 @@
+"""Validation samples from across the simulation, which are never trained on.
+
+A window is one held-out iteration. The length of a simulation is unknown, so whenever there are too
+many windows, every other one is discarded and the admission rate is halved. Windows stay evenly
+spaced and the first is always kept. Their contents never change, so losses are comparable
+throughout a run.
+
+In an ensemble, a window is one held-out member. It fills while the member runs, and its outputs are
+thinned in the same way.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from workflow import stored
+from workflow.errors import CheckpointError
+from workflow.protocols import Normaliser
+from workflow.ragged import SHAPES, is_ragged, join, split
+from workflow.recipes import RawSamples
+from workflow.runtime.executor import Executor, object_exists
+from workflow.scores import EVALUATION_SAMPLES
+from workflow.training.validation.scoring import PART, LossRequest, stack
+from workflow.types import Array, Box, Member, Sample
+
+log = logging.getLogger(__name__)
+
+PART_BYTES = 2**26  # of the stored samples that a learner gathers at once
+
+
+@dataclass(frozen=True)
+class HeldOutWindow:
+    """The samples of one iteration or ensemble member, ordered by iteration and box."""
+
+    samples: tuple[Sample, ...]
+
+    @property
+    def name(self) -> str:
+        first = self.samples[0]
+        return f"{first.stream}/{first.iteration}"
+
+
+class HeldOutWindows:
+    """Stores up to `windows` windows, with at most `keep` samples in total.
+
+    `ragged` samples are joined instead of stacked; see `workflow.ragged`. `history` is the number
+    of input frames of a time window.
+    """
+
+    def __init__(
+        self,
+        *,
+        windows: int,
+        keep: int,
+        normaliser: Normaliser | None,
+        ragged: bool = False,
+        history: int = 0,
+    ) -> None:
+        self._limit = windows
+        self._keep = keep
+        self._normaliser = normaliser
+        self._ragged = ragged
+        self.history = history
+        self._windows: list[HeldOutWindow] = []  # oldest first
+        self._stride = 1  # one in so many held-out iterations becomes a window
+        self._offered = 0  # held-out iterations so far
+        self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
+        self._nodes_lost = 0
+        self.by_reference = False  # whether samples have stored arrays, which only learners fetch
+
+    def __len__(self) -> int:
+        return len(self._windows)
+
+    def add(self, samples: Sequence[Sample]) -> None:
+        """Add a held-out iteration, subsampling its boxes evenly if there are too many."""
+        if not samples:
+            return  # all of its boxes were dropped or lost
+        self.by_reference |= any(stored.any_stored(sample.arrays) for sample in samples)
+        if (member := samples[0].member) is not None:
+            if member.index in self._members:
+                self._extend(member, samples)
+                return
+            alive = self._members if member.running is None else member.running
+            self._members = {i: n for i, n in self._members.items() if i in alive}
+            self._members[member.index] = 1
+        if self._offered % self._stride == 0:
+            ordered = sorted(samples, key=lambda s: s.key)
+            kept = spread(ordered, self._keep // self._limit)
+            self._windows.append(HeldOutWindow(tuple(_copy_sample(sample) for sample in kept)))
+        self._offered += 1
+        if len(self._windows) > self._limit:
+            self._windows = self._windows[::2]
+            self._stride *= 2
+
+    def _extend(self, member: Member, samples: Sequence[Sample]) -> None:
+        """Add an output to its member's window, if that is kept."""
+        for i, window in enumerate(self._windows):
+            first = window.samples[0].member
+            if first is None or first.index != member.index:
+                continue
+            boxes = {sample.box.index for sample in window.samples}
+            new = sorted((s for s in samples if s.box.index in boxes), key=lambda s: s.key)
+            kept = [*window.samples, *map(_copy_sample, new if member.step > first.step else ())]
+            while True:
+                stride = self._members[member.index]
+                kept = [s for s in kept if s.member and (s.member.step - first.step) % stride == 0]
+                if len(kept) <= max(len(boxes), self._keep // self._limit):
+                    break
+                self._members[member.index] *= 2
+            self._windows[i] = HeldOutWindow(tuple(kept))
+
+    def samples(self) -> list[Sample]:
+        """Return the samples of all windows, oldest window first."""
+        return [sample for window in self._windows for sample in window.samples]
+
+    def collect(self, executor: Executor, iterations: list[list[Any]]) -> None:
+        """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
+        while iterations:
+            packs = [executor.fetch(p) for p in iterations.pop(0) if object_exists(executor, p)]
+            self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
+        if not self.by_reference:
+            return
+        nodes_lost = executor.nodes_lost()
+        if nodes_lost != self._nodes_lost:
+            self._nodes_lost = nodes_lost
+            self._discard_lost()
+
+    def _discard_lost(self) -> None:
+        left = (
+            tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
+            for window in self._windows
+        )
+        self._windows = [HeldOutWindow(samples) for samples in left if samples]
+
+    def arrays(
+        self, moments: Mapping[str, Array], *, max_samples: int
+    ) -> Mapping[str, dict[str, Array]]:
+        """Return the samples of `request` in this process: normalised arrays by window."""
+        return self.request(moments, max_samples=max_samples).windows()
+
+    def request(self, moments: Mapping[str, Array], *, max_samples: int) -> LossRequest:
+        """Return a request for the losses on all windows, oldest first.
+
+        `max_samples` is the budget for all windows together. The same samples are selected on
+        every call.
+        """
+        normalisation = (self._normaliser, dict(moments))
+        per_window = max(1, max_samples // self._limit)
+        parts = {}
+        for window in self._windows:
+            samples = spread(window.samples, per_window)
+            size = self._part_size(samples[0])
+            is_whole = len(samples) <= size and not self.by_reference
+            for first in range(0, len(samples), size):
+                name = window.name if is_whole else f"{window.name}{PART}{first}"
+                parts[name] = RawSamples(self._raw(samples[first : first + size]), *normalisation)
+        return LossRequest(parts, lazy=self.by_reference)
+
+    def _part_size(self, sample: Sample) -> int:
+        """Return how many samples like this one a learner gathers and evaluates at once."""
+        if not self.by_reference:
+            return EVALUATION_SAMPLES
+        sample_bytes = sum(array.nbytes for array in sample.arrays.values())
+        return min(EVALUATION_SAMPLES, max(1, PART_BYTES // max(1, sample_bytes)))
+
+    def newest(self) -> HeldOutWindow:
+        """Return the newest window."""
+        return self._windows[-1]
+
+    def _raw(self, samples: Sequence[Sample]) -> dict[str, Array]:
+        arrays = [sample.arrays for sample in samples]
+        if self._ragged or not arrays:
+            return join(arrays)
+        return stack(arrays)
+
+    # ------------------------------------------------------------ checkpoints
+
+    def state(self) -> dict[str, Array]:
+        """Return the arrays "data/<name>" (samples, ...), "about" (JSON bytes) and "counts"."""
+        samples = self.samples()
+        names = list(samples[0].arrays) if samples else []
+        sizes = [len(window.samples) for window in self._windows]
+        about = json.dumps(
+            [names, sizes, [_sample_metadata(sample) for sample in samples]]
+        ).encode()
+        return {
+            **{f"data/{name}": array for name, array in self._raw(samples).items()},
+            "about": np.frombuffer(about, dtype=np.uint8),
+            **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
+            "counts": np.array([self._stride, self._offered], dtype=np.int64),
+        }
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Restore a saved state without lost samples; raise CheckpointError if it is corrupt."""
+        try:
+            stride, offered = (int(n) for n in state["counts"])
+            names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
+            names += [name + SHAPES for name in names if f"data/{name}{SHAPES}" in state]
+            data = {name: state[f"data/{name}"] for name in names}
+            stacked = ({name: array[i] for name, array in data.items()} for i in range(len(about)))
+            arrays = split(data) if is_ragged(data) else stacked
+            samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
+        except (KeyError, ValueError, TypeError, IndexError) as e:
+            raise CheckpointError(
+                "The validation windows are corrupt: 'counts', 'about' and 'data' are missing or "
+                f"inconsistent (found {sorted(state)}; {e!r}). Use an earlier checkpoint."
+            ) from e
+        ends = np.cumsum(sizes, dtype=int)
+        self._windows = [
+            HeldOutWindow(tuple(samples[end - size : end]))
+            for size, end in zip(sizes, ends, strict=True)
+        ]
+        self._stride = stride
+        self._offered = offered
+        self.by_reference = stored.any_stored(data)
+        self._members = {int(i): int(n) for i, n in state.get("members", ())}
+        self._discard_lost()
+        if missing := len(samples) - len(self.samples()):
+            log.warning(
+                "%d of %d validation samples are missing or damaged.", missing, len(samples)
+            )
+
+
+def spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
+    """Select up to `most` evenly spaced samples."""
+    if len(samples) <= most:
+        return tuple(samples)
+    return tuple(samples[(2 * i + 1) * len(samples) // (2 * most)] for i in range(most))
+
+
+def _copy_sample(sample: Sample) -> Sample:
+    """Copy a sample's arrays, so that they do not keep a larger shared buffer alive."""
+    arrays = {name: a if stored.is_stored(a) else a.copy() for name, a in sample.arrays.items()}
+    return replace(sample, arrays=arrays)
+
+
+def _sample_metadata(sample: Sample) -> list[Any]:
+    """Return a sample's fields, except its arrays, as JSON-compatible values."""
+    box = sample.box
+    where = [box.index, box.offset, box.extent, box.host, box.particles]
+    member = [sample.member.index, sample.member.step] if sample.member else []
+    return [sample.stream, sample.iteration, sample.time_s, where, *member]
+
+
+def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:
+    stream, iteration, time_s, (index, offset, extent, host, particles), *of = about
+    member = Member(index=of[0], step=of[1], held_out=True) if of else None
+    box = Box(
+        index=index, offset=tuple(offset), extent=tuple(extent), host=host, particles=particles
+    )
+    return Sample(
+        stream=stream, iteration=iteration, time_s=time_s, box=box, arrays=arrays, member=member
+    )

@@ -1,0 +1,164 @@
+"""Journal previews that compare a model's output with held-out particles or fields."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.model_abilities import (
+    ModelAttributes,
+    NamesChannels,
+    PredictingLearner,
+    Predicts,
+    supports,
+)
+from workflow.monitor.field_previews import EVENT, field_previews
+from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
+from workflow.protocols import Imagines
+from workflow.recipes import Deferred
+from workflow.state.journal import Journal
+from workflow.training.validation.held_out import HeldOutWindows
+from workflow.training.validation.scoring import Arrays, Normalisation
+from workflow.types import Array
+from workflow.windows.steps import single_step
+
+log = logging.getLogger(__name__)
+
+MIN_INTERVAL_S = 5.0
+INTERVAL_SHARE = 0.15  # of the time so far, so that the number of previews grows logarithmically
+
+
+def predicted_fields(chain: Sequence[Any], model: object) -> dict[str, Sequence[str]]:
+    """Return the arrays that a model may predict as fields, with the records in each."""
+    if not supports(model, Predicts):
+        return {}
+    target = ModelAttributes(model).declared_target
+    fields: dict[str, Sequence[str]] = {} if target is None else {target: [target]}
+    for stage in chain:
+        if supports(stage, NamesChannels):
+            fields |= dict.fromkeys(stage.makes(), stage.records)
+    return fields
+
+
+@dataclass(frozen=True)
+class Pictures:
+    """The result of a preview.
+
+    Attributes:
+        events: The fields of one journal event per picture.
+        problem: Why the output, or the rest of it, cannot be shown.
+    """
+
+    events: Sequence[Mapping[str, Any]] = ()
+    problem: str | None = None
+
+
+@dataclass(frozen=True)
+class FieldPreview(Deferred):
+    """The argument of a learner's `predict`, which then returns `Pictures` of one sample."""
+
+    window: str
+    sample: Arrays
+    normalisation: Normalisation
+    history: int
+    fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
+
+    def apply(self, method: Callable[[Any], Any]) -> Pictures:
+        predicted = method(self.normalisation.gather([self.sample], self.history))
+        raw = single_step(self.sample, self.history)
+        events: list[Mapping[str, Any]] = []
+        for name, records in self.fields.items():
+            if name not in predicted or name not in raw:
+                continue
+            try:
+                output = self.normalisation.denormalise(name, predicted[name])[0]
+                truth, output = _fill_invalid_cells(np.asarray(raw[name]), output)
+                pictures = field_previews(truth, output, records=records)
+            except (ValueError, DataError) as e:  # such as a mean and a variance per channel
+                return Pictures(events, problem=f"'{name}': {e}")
+            events += [{"window": self.window, **picture} for picture in pictures]
+        return Pictures(events)
+
+
+def _fill_invalid_cells(truth: Array, output: Array) -> tuple[Array, Array]:
+    """Give the invalid cells of both fields (channels, *grid) the true mean of their channel."""
+    invalid = np.isnan(truth)
+    if truth.shape != output.shape or not invalid.any():
+        return truth, output
+    mean = np.nanmean(truth, axis=tuple(range(1, truth.ndim)), keepdims=True)
+    return np.where(invalid, mean, truth), np.where(invalid, mean, output)
+
+
+@dataclass(frozen=True)
+class ParticlePreview(Deferred):
+    """The argument of a learner's `imagine`, which then returns `Pictures` of a whole window."""
+
+    window: str
+    samples: Sequence[Arrays]
+    normalisation: Normalisation
+    history: int
+
+    def apply(self, method: Callable[[Any], Any]) -> Pictures:
+        output = method(self.normalisation.gather(self.samples, self.history))
+        if "clouds" not in output:  # see `Imagines`
+            return Pictures(problem=output["way"])
+        name = output["array"]
+        try:
+            truth = np.stack([sample[name] for sample in self.samples])
+            clouds = self.normalisation.denormalise(name, output["clouds"])
+            events = momentum_thumbnails(truth, clouds, window=self.window, way=output["way"])
+        except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
+            return Pictures(problem=str(e))
+        return Pictures(events)
+
+
+class Previews:
+    """Decides when to preview, and journals the pictures.
+
+    Attributes:
+        method: The learner method to call, or "" if there are no previews.
+    """
+
+    def __init__(
+        self, learner: object, *, fields: Mapping[str, Sequence[str]], journal: Journal
+    ) -> None:
+        self._fields = fields
+        self._journal = journal
+        self._began_at = self._due_at = time.monotonic()
+        self.method = ""
+        if fields and supports(learner, PredictingLearner):
+            self.method = "predict"
+        elif not fields and supports(learner, Imagines):
+            self.method = "imagine"
+
+    def due(self) -> bool:
+        """Return whether it is time for another preview."""
+        return bool(self.method) and time.monotonic() >= self._due_at
+
+    def request(self, windows: HeldOutWindows, normalisation: Normalisation) -> Deferred:
+        """Return the argument for `method`, from the newest window."""
+        now = time.monotonic()
+        self._due_at = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began_at))
+        window = windows.newest()
+        samples = [sample.arrays for sample in window.samples]
+        if not self._fields:
+            return ParticlePreview(window.name, samples, normalisation, windows.history)
+        return FieldPreview(window.name, samples[0], normalisation, windows.history, self._fields)
+
+    def record(self, step: int, pictures: Pictures) -> None:
+        """Journal the result of a request."""
+        for fields in pictures.events:
+            self._journal.write(EVENT if self._fields else LEARNT, step=step, **fields)
+        if pictures.problem is None:
+            return
+        if self._fields:
+            log.warning("The live page will not show predictions of %s", pictures.problem)
+            self.method = ""
+        else:
+            self._journal.write(MISSING, value="model", why=pictures.problem)

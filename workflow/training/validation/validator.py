@@ -1,0 +1,263 @@
+"""Periodic validation: the learners share the held-out windows between them.
+
+Validation does not affect the weights, and its duration is recorded. Each pass journals the loss by
+window and the backward transfer. summary.json contains the forgetting matrix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from workflow.config.schema import ValidationConfig
+from workflow.protocols import Normaliser
+from workflow.ragged import collates
+from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
+from workflow.state.forgetting import ForgettingMatrix
+from workflow.state.journal import Journal
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.validation import rollouts
+from workflow.training.validation.baselines import BaselineMonitor
+from workflow.training.validation.held_out import HeldOutWindows
+from workflow.training.validation.previews import Previews
+from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
+from workflow.types import Array
+
+EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
+# Ray sends an argument up to this size with its call. Storing it would double the driver's work.
+INLINE_BYTES = 100_000
+
+
+class Validator:
+    """Holds a run's validation windows and tracks the loss on them.
+
+    Args:
+        config: The section `validation`.
+        learner: The learner class, whose optional methods determine previews and baselines.
+        normaliser: That of the run.
+        journal: Receives the results.
+        model: The model plug-in.
+        fields: See `workflow.training.validation.previews.predicted_fields`.
+        history: The number of input frames of a time window.
+
+    Attributes:
+        windows: The validation samples.
+        baselines: Compares the model with its baselines.
+        matrix: The loss on each window after each pass.
+        busy_s: Learner time spent on the passes.
+    """
+
+    def __init__(
+        self,
+        config: ValidationConfig,
+        learner: object,
+        *,
+        normaliser: Normaliser | None,
+        journal: Journal,
+        model: object = None,
+        fields: Mapping[str, Sequence[str]] | None = None,
+        history: int = 0,
+    ) -> None:
+        self._config = config
+        self._journal = journal
+        self._normaliser = normaliser
+        ragged = collates(model)
+        self.windows = HeldOutWindows(
+            windows=config.windows,
+            keep=config.max_samples,
+            normaliser=normaliser,
+            ragged=ragged,
+            history=history,
+        )
+        if ragged:  # previews and baselines need samples that can be stacked
+            learner = None
+        self._previews = Previews(learner, fields=fields or {}, journal=journal)
+        self.baselines = BaselineMonitor(model, learner, journal)
+        self.matrix = ForgettingMatrix()
+        self.busy_s = 0.0
+        self._requested = 0  # the index of the last pass, counted in intervals since step 0
+        self._completed = 0
+
+    def watch(
+        self, executor: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
+    ) -> None:
+        """Start a validation pass if one is due and the learners are initialised."""
+        index = step // self._config.evaluate_every
+        # The driver calls this in every turn, so look at the learners only when a pass is due.
+        if index <= self._requested or not len(self.windows) or learners.initial_state is None:
+            return
+        nodes = learners.evaluators()
+        if not nodes:
+            return
+        if learners.provisional is not None:  # repeat the pass if the running block fails
+            learners.provisional.otherwise(partial(setattr, self, "_requested", self._requested))
+        self._requested = index
+        self._request_losses(executor, learners, nodes, step, moments)
+        self._request_extras(executor, learners, nodes[0], step, moments)
+
+    def _request_losses(
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        nodes: Sequence[ActorHandle],
+        step: int,
+        moments: Mapping[str, Array],
+    ) -> None:
+        """Give each learner some of the samples. The result does not depend on their number."""
+        requests = self.periodic_request(moments).split(len(nodes))
+        results: dict[int, WindowLosses] = {}
+
+        def collect(index: int, result: WindowLosses) -> None:
+            results[index] = result
+            if len(results) == len(requests):
+                self._record(step, WindowLosses.join([results[i] for i in sorted(results)]))
+
+        for index, request in enumerate(requests):
+            is_small = request.message_bytes() <= INLINE_BYTES
+            learners.validate(
+                nodes[index],
+                EVALUATE,
+                request if is_small else executor.keep(request),
+                kind=f"{len(request.parts)} windows",
+                take=partial(collect, index),
+            )
+
+    def _request_extras(
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        node: ActorHandle,
+        step: int,
+        moments: Mapping[str, Array],
+    ) -> None:
+        """Ask one learner for the baselines, previews and rollout that are due."""
+        normalisation = Normalisation(self._normaliser, dict(moments))
+
+        def send(method: str, request: object, record: Callable[[int, Any], None]) -> None:
+            learners.validate(node, method, executor.keep(request), take=partial(record, step))
+
+        if self.baselines.due():
+            comparison = self.baselines.request(self.windows, normalisation)
+            if comparison is not None:
+                send(comparison.method, comparison, self.baselines.record)
+        if self._previews.due():
+            preview = self._previews.request(self.windows, normalisation)
+            send(self._previews.method, preview, self._previews.record)
+            rollout = self._rollout_request(normalisation)
+            if rollout is not None:
+                send("predict", rollout, self._record_rollout)
+
+    def periodic_request(self, moments: Mapping[str, Array]) -> LossRequest:
+        """Return a request for the losses on the samples of one pass."""
+        return self.windows.request(moments, max_samples=self._config.evaluate_samples)
+
+    def full_request(self, moments: Mapping[str, Array]) -> LossRequest:
+        """Return a request for the losses on all validation samples."""
+        return self.windows.request(moments, max_samples=self._config.max_samples)
+
+    def conclude(
+        self,
+        executor: Executor,
+        node: ActorHandle,
+        step: int,
+        moments: Mapping[str, Array],
+        first: Any,
+        *,
+        within_s: float = RESULT_TIMEOUT_S,
+        learners: LearnerGroup | None = None,
+    ) -> dict[str, Terms]:
+        """Validate the final weights on one learner, and wait for the results.
+
+        Args:
+            executor: That of the run.
+            node: The learner.
+            step: The number of training steps.
+            moments: The normaliser's statistics.
+            first: A reference to the state before the first step.
+            within_s: The time limit.
+            learners: If given, this group decides on the learner's errors, which are not raised.
+
+        Returns:
+            The losses of the "first" and the "last" weights on all samples, or {} if the learner
+            failed or was too slow.
+        """
+        if not len(self.windows):
+            return {}
+        normalisation = Normalisation(self._normaliser, dict(moments))
+        all_samples = executor.keep(self.full_request(moments))
+        call = partial(executor.call if learners is None else learners.validate, node)
+        calls = {
+            "pass": call(EVALUATE, executor.keep(self.periodic_request(moments))),
+            "first": call(EVALUATE, all_samples, first),
+            "last": call(EVALUATE, all_samples),
+        }
+        if self._previews.method:
+            preview = self._previews.request(self.windows, normalisation)
+            calls["preview"] = call(self._previews.method, executor.keep(preview))
+        rollout = self._rollout_request(normalisation)
+        if rollout is not None:
+            calls["rollout"] = call("predict", executor.keep(rollout))
+        try:
+            results = gather_results(executor, calls, within_s=within_s)
+        except Exception:  # `validate` has registered the call, so its handler gets the error too
+            if learners is None:
+                raise
+            return {}
+        if "first" not in results or "last" not in results:
+            return {}
+        self._conclude_baselines(executor, node, step, normalisation)
+        if "preview" in results:
+            self._previews.record(step, results["preview"])
+        self._record_rollout(step, results.get("rollout"))
+        if "pass" in results:
+            self._record(step, results["pass"])
+        return {"first": results["first"].mean(), "last": results["last"].mean()}
+
+    def _conclude_baselines(
+        self, executor: Executor, node: ActorHandle, step: int, normalisation: Normalisation
+    ) -> None:
+        result = None
+        comparison = self.baselines.request(self.windows, normalisation)
+        if comparison is not None:
+            call = executor.call(node, comparison.method, executor.keep(comparison))
+            result = gather_results(executor, {"scores": call}).get("scores")
+        self.baselines.record(step, result)
+
+    def _rollout_request(self, normalisation: Normalisation) -> rollouts.RolloutRequest | None:
+        if self._previews.method != "predict":
+            return None
+        return rollouts.make_rollout(self.windows.samples(), normalisation, self.windows.history)
+
+    def _record_rollout(self, step: int, errors: rollouts.RolloutErrors | None) -> None:
+        if errors is not None:
+            self._journal.write(rollouts.EVENT, step=step, **asdict(errors))
+
+    def _record(self, step: int, losses: WindowLosses) -> None:
+        """Journal a completed pass."""
+        terms = losses.mean()
+        by_window = losses.totals_by_window()
+        self.matrix.add(step, by_window)
+        self.busy_s += losses.busy_s
+        self._completed = step // self._config.evaluate_every
+        self._journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
+        self._journal.write("forgetting/loss", step=step, terms=by_window, busy_s=losses.busy_s)
+        transfer = self.matrix.backward_transfer()
+        if transfer is not None:
+            self._journal.write("forgetting/backward_transfer", step=step, value=transfer)
+
+    # ------------------------------------------------------------ checkpoints
+
+    def state(self) -> dict[str, Array]:
+        """Return the windows and the forgetting matrix as arrays."""
+        completed = np.array(self._completed, dtype=np.int64)
+        return self.windows.state() | self.matrix.state() | {"held": completed}
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Restore a saved state; raise CheckpointError if it is corrupt."""
+        self._requested = self._completed = int(state["held"])
+        self.windows.load_state(state)
+        self.matrix.load_state(state)
