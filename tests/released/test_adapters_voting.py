@@ -53,7 +53,7 @@ def test_the_coordinator_takes_dictionaries_from_learners_and_the_reducer():
     inbox = SimpleNamespace(now=lambda: 0.0, expect=lambda *call, **_: calls.append(call))
     journal = SimpleNamespace(write=lambda *_, **__: None)
     voting = import_module("workflow.voting").Voting(
-        SimpleNamespace(inbox=inbox, journal=journal, patience_s=1.0),
+        SimpleNamespace(dispatcher=inbox, journal=journal, patience_s=1.0),
         team=team,
         redundancy=Always(),
         placement=Fixed(),

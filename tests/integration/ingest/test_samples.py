@@ -153,7 +153,8 @@ def test_samples_follow_random_weights_units_origins_axes_and_chunks(path, seed)
         Columns(records=(f"position/{axes[0]}", "momentum/y", "weighting"), name="si"),
     ]
     made = samples(path, chain, tiles, actors=2)
-    evaluated = [chains.run(chain, f, seed=1) for f in read_frames([path], chain, tiles)]
+    recorded = read_frames([path], chain, tiles, name=made[0].stream)
+    evaluated = [chains.run(chain, frame, seed=1) for frame in recorded]
     region, inside = np.divmod(fraction * parts, 1)
     seen = set()
     for sample, again, frame in zip(made, evaluated, frames(open_file(path), tiles), strict=True):

@@ -137,7 +137,7 @@ def test_names_shapes_and_units_are_those_of_picongpu():
     config = small(particles_per_cell=25, ranks=2)
     series = config.series()
     assert {"Amplitude_distributed", "DetectorDirection", "DetectorFrequency"} <= set(
-        config.gradients()
+        config.offers()
     )
     frame = next(config.iterations(1, hosting=Hosting.INLINE))[1]
     for axis in AXES:
@@ -271,7 +271,7 @@ def test_the_spectrum_comes_out_of_the_chain_of_transforms():
     stream = MemoryStream(name="khi", series=config.series())
     reader = stream.reader()
     stage = LogSpectrum(frequencies=16, direction=2)
-    chains.check([stage], config.gradients())
+    chains.check([stage], config.offers())
     for frames in config.iterations(1, hosting=Hosting.INLINE):
         stream.put(frames)
         arrival = reader.poll()
@@ -292,13 +292,13 @@ def test_a_recording_with_radiation_is_read_and_described_as_it_was_made(tmp_pat
             writer.put(frames)
     described = streams.describe(path)
     assert described.boxes == 4
-    assert set(described.records) == set(config.gradients())
+    assert set(described.records) == set(config.offers())
     assert described.series.units == config.series().units
     assert described.series.grid == config.series().grid
     reader = streams.open_reader("bp5", path, name="khi")
     for boxes in frames_of(config):
         arrival = reader.poll()
-        for got, wanted in zip(arrival.read(arrival.boxes, config.gradients()), boxes, strict=True):
+        for got, wanted in zip(arrival.read(arrival.boxes, config.offers()), boxes, strict=True):
             assert isinstance(got, Frame)
             for name, array in wanted.items():
                 assert got.arrays[name].dtype == array.dtype

@@ -14,7 +14,7 @@ from workflow.votes.redundancy import Always
 def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():
     members = dict.fromkeys(["learner-0", "learner-1", "learner-2"])
     learners = SimpleNamespace(members=members, in_step=lambda: sorted(members))
-    driver = SimpleNamespace(inbox=None, journal=None, patience_s=1.0)
+    driver = SimpleNamespace(dispatcher=None, journal=None, patience_s=1.0)
     voting = VoteCoordinator(
         driver,
         learners=learners,
