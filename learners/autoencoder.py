@@ -31,7 +31,7 @@ class PointCloudVAE:
     """Model plug-in for a point-cloud VAE. The defaults (69,000 parameters) suit a laptop.
 
     Attributes:
-        array: Name of the input array, of shape (rows, any number of points, features).
+        array: Name of the input array, of shape (batch, any number of points, features).
         features: Columns per point.
         encoder: Layer widths of the per-point MLP.
         pool: Pooling over points. "max" captures a cloud's extent and "mean" its density.
@@ -89,7 +89,7 @@ class PointCloudVAE:
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
-        cloud = arrays[self.array]  # (rows, n, features)
+        cloud = arrays[self.array]  # (batch, n, features)
         decoded, mean, variance = network(cloud, generator)
         distance = self.distance(decoded, cloud).mean()
         kl = kl_to_standard_normal(mean, variance).mean()
@@ -102,12 +102,12 @@ class PointCloudVAE:
         return self.array
 
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Return the latent means, (rows, latent)."""
+        """Return the latent means, (batch, latent)."""
         assert isinstance(network, CloudNetwork)
         return network.encode(arrays[self.array])[0]
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Decode the latent means into clouds (rows, points, features)."""
+        """Decode the latent means into clouds (batch, points, features)."""
         assert isinstance(network, CloudNetwork)
         return network.decode(self.encode(network, arrays))
 
@@ -132,14 +132,14 @@ class CloudNetwork(nn.Module):
         self.decoder = decoder
 
     def encode(self, cloud: Tensor) -> tuple[Tensor, Tensor]:
-        """Encode clouds (rows, n, features) into a mean and a variance, each (rows, latent)."""
+        """Encode clouds (batch, n, features) into a mean and a variance, each (batch, latent)."""
         features = self.on_points(cloud)
         pooled = features.mean(dim=1) if self.pool == "mean" else features.amax(dim=1)
         variance = functional.softplus(self.variance(pooled)) + SMALLEST_VARIANCE
         return self.mean(pooled), variance
 
     def decode(self, latent: Tensor) -> Tensor:
-        """Decode latents (rows, latent) into clouds (rows, points, features)."""
+        """Decode latents (batch, latent) into clouds (batch, points, features)."""
         cloud: Tensor = self.decoder(latent)
         return cloud
 

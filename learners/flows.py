@@ -25,9 +25,9 @@ from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 class FlowOutput(NamedTuple):
     """The result of a flow's forward pass on latents with known spectra."""
 
-    spectrum: Tensor  # (rows, frequencies) predicted spectrum
-    noise: Tensor  # (rows, latent) noise that `inward` maps back to the latent
-    volume: Tensor  # (rows,) log-determinant of the Jacobian from latent to noise
+    spectrum: Tensor  # (batch, frequencies) predicted spectrum
+    noise: Tensor  # (batch, latent) noise that `inward` maps back to the latent
+    volume: Tensor  # (batch,) log-determinant of the Jacobian from latent to noise
 
 
 class FlowNetwork(Protocol):
@@ -36,13 +36,13 @@ class FlowNetwork(Protocol):
     fixed: int  # number of leading noise dimensions that only blur the spectrum
 
     def predict(self, latent: Tensor) -> Tensor:
-        """Predict spectra (rows, frequencies) from latents (rows, latent)."""
+        """Predict spectra (batch, frequencies) from latents (batch, latent)."""
         ...
 
     def outward(self, latent: Tensor, spectrum: Tensor) -> FlowOutput: ...
 
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
-        """Map noise (rows, latent) to latents that are consistent with the spectra."""
+        """Map noise (batch, latent) to latents that are consistent with the spectra."""
         ...
 
 

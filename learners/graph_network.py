@@ -47,12 +47,12 @@ class GraphNetwork(nn.Module):
             nn.init.zeros_(parameter)
 
     def forward(self, values: Tensor, positions: Tensor, edges: Tensor) -> Tensor:
-        """Return (rows, channels, nodes).
+        """Return (batch, channels, nodes).
 
         Args:
-            values: (rows, input channels, nodes).
-            positions: (rows, dimensions, nodes).
-            edges: (rows, 2, edges) node indices.
+            values: (batch, input channels, nodes).
+            positions: (batch, dimensions, nodes).
+            edges: (batch, 2, edges) node indices.
         """
         source, target = (ends[..., None] for ends in edges.long().unbind(1))
 

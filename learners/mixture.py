@@ -44,7 +44,7 @@ class CloudMixture:
         distance     Wasserstein distance W1 of each column, within three standard deviations
 
     Attributes:
-        array: Name of the input array, of shape (rows, any number of points, features).
+        array: Name of the input array, of shape (batch, any number of points, features).
         features: Columns per point.
         encoder: Layer widths of the per-point MLP.
         latent: Learned values per cloud, in addition to two moments per column.
@@ -98,12 +98,12 @@ class CloudMixture:
         return self.array
 
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Return each column's mean and ln std, and the latent: (rows, 2 * features + latent)."""
+        """Return each column's mean and ln std, and the latent: (batch, 2 * features + latent)."""
         assert isinstance(network, MixtureNetwork)
         return torch.cat(network.encode(arrays[self.array])[0], dim=1)
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Return clouds (rows, points, features) that follow the decoded densities."""
+        """Return clouds (batch, points, features) that follow the decoded densities."""
         assert isinstance(network, MixtureNetwork)
         return network.decode(network.encode(arrays[self.array])[0])
 
@@ -111,20 +111,20 @@ class CloudMixture:
 class Code(NamedTuple):
     """Encoded clouds."""
 
-    mean: Tensor  # (rows, features)
-    log_std: Tensor  # (rows, features)
-    latent: Tensor  # (rows, latent)
+    mean: Tensor  # (batch, features)
+    log_std: Tensor  # (batch, features)
+    latent: Tensor  # (batch, latent)
 
 
 class Gaussians(NamedTuple):
     """One mixture of axis-aligned Gaussians per row."""
 
-    log_weight: Tensor  # (rows, components)
-    mean: Tensor  # (rows, components, features)
-    variance: Tensor  # (rows, components, features)
+    log_weight: Tensor  # (batch, components)
+    mean: Tensor  # (batch, components, features)
+    variance: Tensor  # (batch, components, features)
 
     def log_density(self, points: Tensor) -> Tensor:
-        """Return ln p (rows, n) of points (rows, features, n).
+        """Return ln p (batch, n) of points (batch, features, n).
 
         Expanding the square gives two matrix products, which are several times faster than
         `torch.distributions.MixtureSameFamily`.
@@ -138,7 +138,7 @@ class Gaussians(NamedTuple):
         return (log - top[:, None]).clamp(min=-NEGLIGIBLE).exp().sum(dim=1).log() + top
 
     def distance(self, points: Tensor, shift: Tensor | float) -> Tensor:
-        """Return W1 (rows, features) from points (rows, features, n), as the area between CDFs.
+        """Return W1 (batch, features) from points (batch, features, n), as the area between CDFs.
 
         Unlike a distance between samples, this has a gradient with respect to the weights. `shift`
         in [0, 1) places the grid of the integral.
@@ -152,10 +152,10 @@ class Gaussians(NamedTuple):
         return step * (cdf - below / points.shape[2]).abs().sum(dim=2)
 
     def quasi_sample(self, points: int) -> Tensor:
-        """Return evenly distributed points (rows, points, features), without random draws."""
-        rows, components, features = self.mean.shape
+        """Return evenly distributed points (batch, points, features), without random draws."""
+        batch, components, features = self.mean.shape
         level, noise = (t.to(self.mean) for t in _quasi_random(points, features))
-        chosen = torch.searchsorted(self.log_weight.exp().cumsum(dim=1), level.repeat(rows, 1))
+        chosen = torch.searchsorted(self.log_weight.exp().cumsum(dim=1), level.repeat(batch, 1))
         chosen = chosen.clamp(max=components - 1)[..., None].expand(-1, -1, features)
         return self.mean.gather(1, chosen) + self.variance.sqrt().gather(1, chosen) * noise
 
@@ -175,7 +175,7 @@ class MixtureNetwork(nn.Module):
     def encode(
         self, cloud: Tensor, generator: torch.Generator | None = None
     ) -> tuple[Code, Tensor]:
-        """Encode clouds (rows, n, features); also return them standardised, (rows, features, n)."""
+        """Encode clouds (batch, n, f); also return them standardised, (batch, f, n)."""
         mean, std, standard = standardise(cloud)
         shape = shape_statistics(standard)
         if generator is not None and self.focus is not None:
@@ -201,14 +201,14 @@ class MixtureNetwork(nn.Module):
         return Gaussians(log_weight, mean * total.rsqrt(), variance / total + RESOLUTION**2)
 
     def decode(self, code: Code) -> Tensor:
-        """Return clouds (rows, points, features) with the moments and shape of a code."""
+        """Return clouds (batch, points, features) with the moments and shape of a code."""
         standard = standardise(self.density(code.latent).quasi_sample(self.points))[2].mT
         return code.mean[:, None] + code.log_std.exp()[:, None] * standard
 
     def forward(
         self, cloud: Tensor, generator: torch.Generator | None
     ) -> tuple[dict[str, Tensor], Code]:
-        """Return the loss terms and the code of clouds (rows, n, features)."""
+        """Return the loss terms and the code of clouds (batch, n, features)."""
         code, standard = self.encode(cloud, generator)
         density = self.density(code.latent)
         excess = -density.log_density(standard).mean(dim=1) / cloud.shape[2] - GAUSSIAN
@@ -223,7 +223,7 @@ class MixtureNetwork(nn.Module):
 
 
 def standardise(cloud: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the mean, std and standardised columns (rows, f, n) of clouds (rows, n, f)."""
+    """Return the mean, std and standardised columns (batch, f, n) of clouds (batch, n, f)."""
     columns = (cloud - cloud[:, :1]).mT.contiguous()  # a constant column becomes exactly zero
     offset = columns.mean(dim=2)
     columns = columns - offset[..., None]
@@ -232,7 +232,7 @@ def standardise(cloud: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def shape_statistics(standard: Tensor) -> Tensor:
-    """Describe standardised columns (rows, f, n) by four statistics each, (rows, 4 * f).
+    """Describe standardised columns (batch, f, n) by four statistics each, (batch, 4 * f).
 
     For two cold beams, the first is half the log-odds of their weights, and the second tends to
     its minimum, since kurtosis = skewness^2 + 1 holds only for two points.

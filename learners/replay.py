@@ -39,7 +39,7 @@ from workflow.types import Array, Batch, Key, Sample
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
-CREDIT = 0.5  # fraction of a batch's loss residual attributed to its rows
+CREDIT = 0.5  # fraction of a batch's loss residual attributed to its samples
 LOST = "its frames were lost with their machine"
 
 BatchLoss = tuple[Sequence[Key], float]  # the samples of a batch, and its loss
@@ -56,7 +56,7 @@ class Shard:
         rows: Micro-batch size.
         normaliser: Applied to each batch, if given.
         arrays: Names of the sample arrays to store.
-        replayed: Fraction of rows drawn from the reservoir.
+        replayed: Fraction of a batch drawn from the reservoir.
         keep: Admission policy.
         draw: Sampling policy.
         evict: Eviction policy.
@@ -104,7 +104,7 @@ class Shard:
         self._names = arrays
         self._recent_size = now
         self._reservoir_size = reservoir
-        self._replayed = int(rows * replayed + 1e-9)  # reservoir rows per batch
+        self._replayed = int(rows * replayed + 1e-9)  # reservoir samples per batch
         self._fraction = replayed
         self._ragged = ragged
         self._keep = keep
@@ -125,7 +125,7 @@ class Shard:
         self._taken = 0  # occupied reservoir positions
         self._free = list(range(slots))[::-1]
         self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
-        self._raw: dict[str, Array] = {}  # reused buffers for rows before normalisation
+        self._raw: dict[str, Array] = {}  # reused buffers for samples before normalisation
         self._seen = 0  # samples inserted so far
         self._candidates = 0  # samples that have left the recent buffer
         self._ages_due = 0  # value of _seen at which the next age histogram is due
@@ -316,10 +316,10 @@ class Shard:
     ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
-        A fraction `replayed` of the rows (rounded down) comes from the reservoir and the rest from
+        A fraction `replayed` of the batch (rounded down) comes from the reservoir and the rest from
         the recent buffer; each makes up for a shortfall in the other. Samples repeat only if the
         shard holds fewer than `rows`: the batch then has the whole reservoir once, and recent
-        samples fill the rest as evenly as possible. A batch of one row is replayed with
+        samples fill the rest as evenly as possible. A batch of one sample is replayed with
         probability `replayed`. An empty shard gives an empty batch.
 
         Args:
@@ -338,23 +338,23 @@ class Shard:
         names = self._names if len(slots) else ()
         store = self._store
         if isinstance(store, ReferenceStore):
-            arrays = store.rows(slots)
+            arrays = store.stacked(slots)
         else:
             arrays = {name: self._stacked(name, slots, moments) for name in names}
-        rows = tuple(key for s in slots if (key := self._keys[s]) is not None)
+        keys = tuple(key for s in slots if (key := self._keys[s]) is not None)
         latent = np.random.SeedSequence([self._seed, self._part, step], spawn_key=(LATENT,))
         batch = Batch(
             step=step,
             part=self._part,
             arrays=arrays,
-            sample_keys=rows,
+            sample_keys=keys,
             from_now=from_now,
             seed=int(latent.generate_state(1, np.uint64)[0] >> 1),
         )
         manifest = {
             "step": step,
             "part": self._part,
-            "rows": list(rows),
+            "rows": list(keys),
             "from_now": from_now,
             "bytes": sum(array.nbytes for array in arrays.values()),
         }
@@ -392,16 +392,16 @@ class Shard:
         return np.concatenate([*again, fresh, self._reservoir[places]]), from_now
 
     def _learn(self, keys: Sequence[Key], loss: float) -> None:
-        """Attribute a batch's loss to its rows that are still stored; see `ByLoss`."""
+        """Attribute a batch's loss to its samples that are still stored; see `ByLoss`."""
         here = dict.fromkeys(key for k in keys if (key := Key(*k)) in self._slots)
-        slots = np.array([self._slots[key] for key in here], dtype=np.intp)  # in order of the rows
+        slots = np.array([self._slots[key] for key in here], dtype=np.intp)  # in the batch's order
         if len(slots) and np.isfinite(loss):
             expected = self._about["loss"][slots]
             expected = np.where(np.isnan(expected), loss, expected)
             self._about["loss"][slots] = expected + CREDIT * (loss - expected.mean())
 
     def _stacked(self, name: str, slots: Array, moments: Mapping[str, Array]) -> Array:
-        """Return the normalised rows (rows, ...) in an array that is never reused."""
+        """Return the normalised samples (batch, ...) in an array that is never reused."""
         assert isinstance(self._store, SampleStore)
         if self._normaliser is None:
             return self._store.take(name, slots).astype(np.float32, copy=False)
@@ -434,9 +434,9 @@ class Shard:
         slots = np.array([*self._recent, *self._reservoir[: self._taken]], dtype=np.intp)
         keys = json.dumps([self._keys[s] for s in slots]).encode()
         counts = [len(self._recent), self._taken, self._seen, self._candidates]
-        data = self._store.rows(slots) if self._store else {}
+        data = self._store.stacked(slots) if self._store else {}
         return {
-            **{f"data/{name}": rows for name, rows in data.items()},
+            **{f"data/{name}": values for name, values in data.items()},
             **{f"about/{column}": self._about[column][slots] for column in COLUMNS},
             "keys": np.frombuffer(keys, dtype=np.uint8),
             "counts": np.array(counts, dtype=np.int64),
@@ -478,7 +478,7 @@ class Shard:
         slots = [self._free.pop() for _ in range(held)]
         self._store = None
         for i, slot in enumerate(slots):
-            arrays = joined[i] if joined else {name: rows[i] for name, rows in data.items()}
+            arrays = joined[i] if joined else {name: a[i] for name, a in data.items()}
             if self._store is None:
                 self._store = self._make_store({n: a.shape for n, a in arrays.items()}, arrays)
             try:

@@ -123,7 +123,7 @@ class ByLoss:
     towards hard samples.
 
     Learners report one loss per batch. Its difference from the expected loss is attributed equally
-    to the rows, and per-sample estimates emerge because batches mix samples differently.
+    to its samples, and per-sample estimates emerge because batches mix samples differently.
 
     Attributes:
         power: Strength of the prioritisation; 0 is uniform.

@@ -28,8 +28,8 @@ class CloudFromHistory:
     Attributes:
         steps: Length of a history.
         values: Values per step.
-        history: Name of the input array, (rows, steps, values).
-        array: Name of the target array, (rows, any number of points, features).
+        history: Name of the input array, (batch, steps, values).
+        array: Name of the target array, (batch, any number of points, features).
         features: Columns per point.
         width: Size of each step's embedding.
         order: Legendre coefficients per embedding dimension, at most `steps`.
@@ -91,22 +91,22 @@ class HistoryNetwork(nn.Module):
         )
 
     def forward(self, history: Tensor) -> Tensor:
-        """Predict clouds (rows, points, features) from histories (rows, steps, values)."""
+        """Predict clouds (batch, points, features) from histories (batch, steps, values)."""
         return self.clouds(self.look(history))
 
     def step(self, seen: Tensor | None, newest: Tensor) -> Tensor:
         """Append one step to the window of embeddings and return the new window.
 
         Args:
-            seen: Previous window (rows, steps, width). With None, the window is padded with the
+            seen: Previous window (batch, steps, width). With None, the window is padded with the
                 first step, as in `History`.
-            newest: Latest values of each box, (rows, values).
+            newest: Latest values of each box, (batch, values).
         """
         now = self.look(newest)[:, None]
         before = now.expand(-1, self.steps, -1) if seen is None else seen
         return torch.cat([before[:, 1:], now], dim=1)
 
     def clouds(self, seen: Tensor) -> Tensor:
-        """Decode embeddings (rows, steps, width) into clouds (rows, points, features)."""
+        """Decode embeddings (batch, steps, width) into clouds (batch, points, features)."""
         cloud: Tensor = self.decoder(self.think(self.memory(seen).flatten(1)))
         return cloud

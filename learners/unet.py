@@ -74,7 +74,7 @@ class UNet(nn.Module):
             nn.init.zeros_(parameter)
 
     def forward(self, fields: Tensor) -> Tensor:
-        """Map (rows, input channels, *grid) to (rows, channels, *grid)."""
+        """Map (batch, input channels, *grid) to (batch, channels, *grid)."""
         if fields.ndim != self._dimensions + 2 or fields.shape[1] != self._inputs:
             raise ConfigError(
                 f"UNet expects {self._inputs} input channels on a {self._dimensions}-D grid, but a "

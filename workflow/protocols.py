@@ -312,7 +312,7 @@ class ReplayShard(Protocol):
     def batch(self, step: int, moments: Mapping[str, Array]) -> tuple[Mapping[str, Any], Batch]:
         """Draw a micro-batch, determined only by the seed, the step and the shard's contents.
 
-        If the replay strategy has a `lag`, a third argument gives [(rows, loss), ...] for the
+        If the replay strategy has a `lag`, a third argument gives [(keys, loss), ...] for the
         micro-batch drawn `lag` steps earlier.
 
         Args:
@@ -335,7 +335,7 @@ class Learner(Protocol):
         dead or slow learner. The gradient is then credited to that name.
 
         Args:
-            batch: Normalised arrays of shape (rows, ...).
+            batch: Normalised arrays of shape (batch, ...).
 
         Returns:
             Metrics and the gradient. The metrics include `learner`, `step`, `part`, `busy_s` and
@@ -355,7 +355,7 @@ class Learner(Protocol):
         """Compute validation losses. The same arrays and weights must give identical results.
 
         Args:
-            windows: Normalised held-out arrays of shape (rows, ...), by window and array name.
+            windows: Normalised held-out arrays of shape (batch, ...), by window and array name.
             state: A state whose weights to evaluate; None uses the current weights.
 
         Returns:
@@ -383,10 +383,10 @@ class Imagines(Protocol):
         """Generate the model's version of the particles in some samples.
 
         Args:
-            arrays: Normalised arrays of shape (rows, ...).
+            arrays: Normalised arrays of shape (batch, ...).
 
         Returns:
-            `clouds`, normalised particles of shape (rows, points, features); `array`, the name of
+            `clouds`, normalised particles of shape (batch, points, features); `array`, the name of
                 the corresponding input; and `way`, a description of how they were generated. If the
                 model generates no particles, only `way`, giving the reason.
         """

@@ -20,14 +20,14 @@ def add_change_scale(network: nn.Module) -> None:
 
 
 def change_scale(network: nn.Module, like: Tensor) -> Tensor:
-    """Return the root mean square change, to broadcast with (rows, channels, *grid)."""
+    """Return the root mean square change, to broadcast with (batch, channels, *grid)."""
     scale = _buffer(network, like.shape[1])[0].clamp(min=SMALLEST**2).sqrt()
     return scale.reshape(-1, *[1] * (like.ndim - 2))
 
 
 @torch.no_grad()
 def update_change_scale(network: nn.Module, change: Tensor, valid: Tensor | None) -> None:
-    """Include the changes (rows, channels, *grid) of a batch, where they are valid."""
+    """Include the changes (batch, channels, *grid) of a batch, where they are valid."""
     axes, (mean_square, count) = (0, *range(2, change.ndim)), _buffer(network, change.shape[1])
     if valid is None:
         squares = change.square().mean(axes)

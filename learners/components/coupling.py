@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 
 class CouplingNetwork(nn.Module):
-    """An invertible map of vectors (rows, size), which may depend on a condition (rows, c)."""
+    """An invertible map of vectors (batch, size), which may depend on a condition (batch, c)."""
 
     order: Tensor  # (blocks, size) permutation after each block
     back: Tensor  # (blocks, size) its inverse
@@ -31,7 +31,7 @@ class CouplingNetwork(nn.Module):
         self.register_buffer("back", order.argsort(dim=1), persistent=False)
 
     def forward(self, x: Tensor, condition: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Return the output (rows, size) and the log-determinant of the Jacobian (rows,)."""
+        """Return the output (batch, size) and the log-determinant of the Jacobian (batch,)."""
         volume = x.new_zeros(len(x))
         for block, order in zip(self.blocks, self.order, strict=True):
             x, grown = block(x, condition)

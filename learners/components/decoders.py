@@ -1,4 +1,4 @@
-"""Decoders from latents (rows, latent) to point clouds (rows, points, features)."""
+"""Decoders from latents (batch, latent) to point clouds (batch, points, features)."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Deconvolution:
 
 
 class Points(nn.Module):
-    """(rows, features, points) -> (rows, points, features)."""
+    """(batch, features, points) -> (batch, points, features)."""
 
     def forward(self, cells: Tensor) -> Tensor:
         return cells.transpose(1, 2)

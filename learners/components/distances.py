@@ -1,10 +1,10 @@
-"""Distance plug-ins that map particle clouds (rows, n, f) and (rows, m, f) to (rows,).
+"""Distance plug-ins that map particle clouds (batch, n, f) and (batch, m, f) to (batch,).
 
     Chamfer    two-way nearest-neighbour distance: trains fast, but ignores density
     Sliced     Wasserstein-1 along fixed directions: O(n log n), sensitive to density
     Sinkhorn   regularised Wasserstein-1 (earth mover's distance): the most expensive
 
-None needs the full (rows, n, m) distance tensor for large clouds. Gradients are exact and
+None needs the full (batch, n, m) distance tensor for large clouds. Gradients are exact and
 reproducible.
 """
 
@@ -24,7 +24,7 @@ from workflow.plugins import MAX_SIZE, at_most
 
 
 class CloudDistance(Protocol):
-    """A frozen dataclass that maps clouds (rows, n, f) and (rows, m, f) to distances (rows,)."""
+    """A frozen dataclass that maps clouds (batch, n, f) and (batch, m, f) to distances (batch,)."""
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor: ...
 
@@ -48,7 +48,7 @@ class Chamfer:
 
     Attributes:
         power: Whether to average distances or their squares.
-        chunk: Points of `a` searched at a time. Memory grows as rows x chunk x m.
+        chunk: Points of `a` searched at a time. Memory grows as batch x chunk x m.
     """
 
     power: Power = Power.EUCLIDEAN
@@ -60,8 +60,8 @@ class Chamfer:
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor:
         to_b, to_a = nearest(a.detach(), b.detach(), chunk=self.chunk)
-        there = self._lengths(a - _pick(b, to_b))  # (rows, n)
-        back = self._lengths(b - _pick(a, to_a))  # (rows, m)
+        there = self._lengths(a - _pick(b, to_b))  # (batch, n)
+        back = self._lengths(b - _pick(a, to_a))  # (batch, m)
         return there.mean(dim=1) + back.mean(dim=1)
 
     def _lengths(self, difference: Tensor) -> Tensor:
@@ -72,18 +72,18 @@ class Chamfer:
 
 
 def nearest(a: Tensor, b: Tensor, *, chunk: int) -> tuple[Tensor, Tensor]:
-    """Return nearest-neighbour indices from a into b (rows, n) and from b into a (rows, m)."""
+    """Return nearest-neighbour indices from a into b (batch, n) and from b into a (batch, m)."""
     centre = b.mean(dim=1, keepdim=True)  # centring limits cancellation in |a|^2 - 2ab + |b|^2
     b = b - centre
-    b_transposed = b.transpose(1, 2)  # (rows, f, m)
-    b_squared = b.square().sum(dim=2).unsqueeze(1)  # (rows, 1, m)
+    b_transposed = b.transpose(1, 2)  # (batch, f, m)
+    b_squared = b.square().sum(dim=2).unsqueeze(1)  # (batch, 1, m)
     to_b, best, to_a = [], None, torch.empty(0)
     for first in range(0, a.shape[1], chunk):
         part = a[:, first : first + chunk] - centre
         distances = torch.baddbmm(b_squared, part, b_transposed, alpha=-2.0)  # without |a|^2
         to_b.append(distances.argmin(dim=2))
         distances += part.square().sum(dim=2, keepdim=True)
-        shortest, index = distances.min(dim=1)  # (rows, m)
+        shortest, index = distances.min(dim=1)  # (batch, m)
         if best is None:
             best, to_a = shortest, index
         else:
@@ -94,10 +94,10 @@ def nearest(a: Tensor, b: Tensor, *, chunk: int) -> tuple[Tensor, Tensor]:
 
 def _pick(cloud: Tensor, index: Tensor) -> Tensor:
     """Return cloud[row, index[row]] by index_select, whose backward can be deterministic."""
-    rows, points, features = cloud.shape
-    first = torch.arange(rows, device=cloud.device).unsqueeze(1) * points
+    batch, points, features = cloud.shape
+    first = torch.arange(batch, device=cloud.device).unsqueeze(1) * points
     flat = (index + first).reshape(-1)
-    return cloud.reshape(-1, features).index_select(0, flat).reshape(rows, -1, features)
+    return cloud.reshape(-1, features).index_select(0, flat).reshape(batch, -1, features)
 
 
 # ---------------------------------------------------------------- transport
@@ -123,7 +123,7 @@ class Sliced:
         in_a, in_b, weights = (
             t.to(a.device, non_blocking=True) for t in shared_quantiles(a.shape[1], b.shape[1])
         )
-        along_a = (a @ directions).sort(dim=1).values.index_select(1, in_a)  # (rows, k, directions)
+        along_a = (a @ directions).sort(dim=1).values.index_select(1, in_a)
         along_b = (b @ directions).sort(dim=1).values.index_select(1, in_b)
         apart: Tensor = (along_a - along_b).abs().mean(dim=2) @ weights.to(a)
         return apart
@@ -156,7 +156,7 @@ def shared_quantiles(n: int, m: int) -> tuple[Tensor, Tensor, Tensor]:
 class Sinkhorn:
     """Wasserstein-1 distance with Euclidean cost, by Sinkhorn's algorithm (Cuturi 2013).
 
-    The gradient is that of the cost with the transport plan held fixed. Rows are processed one at a
+    The gradient is that of the cost with the transport plan held fixed. Clouds are taken one at a
     time, so memory grows as n x m.
 
     Attributes:

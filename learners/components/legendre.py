@@ -50,7 +50,7 @@ class LegendreMemory(nn.Module):
         self.register_buffer("response", torch.stack(response).float(), persistent=False)
 
     def forward(self, signal: Tensor) -> Tensor:
-        """Return the final memory (rows, features, order) of a signal (rows, steps, features).
+        """Return the final memory (batch, features, order) of a signal (batch, steps, features).
 
         The memory starts at zero, and steps must not exceed the window.
         """
@@ -58,7 +58,7 @@ class LegendreMemory(nn.Module):
         return torch.einsum("rsf,so->rfo", signal, ago)
 
     def all(self, signal: Tensor) -> Tensor:
-        """Return the memory after each step, (rows, steps, features, order)."""
+        """Return the memory after each step, (batch, steps, features, order)."""
         steps = signal.shape[1]
         length = 2 * steps  # zero padding prevents circular wrap-around
         spectra = (

@@ -13,8 +13,9 @@ WIDTHS = (0.05, 0.2, 0.9)  # kernel widths, as mean squared differences per late
 class RelativeError(nn.Module):
     """The RMS error over the spatial standard deviation of the target, averaged over channels.
 
-    Fields (rows, channels, *grid) then count equally whatever their amplitude. A standard deviation
-    below `floor`, in normalised units, is replaced by it. Cells that are not `valid` are left out.
+    Fields (batch, channels, *grid) then count equally whatever their amplitude. A standard
+    deviation below `floor`, in normalised units, is replaced by it. Cells that are not `valid` are
+    left out.
     """
 
     def __init__(self, floor: float = 1e-3) -> None:
@@ -35,12 +36,12 @@ class RelativeError(nn.Module):
 
 
 def kl_to_standard_normal(mean: Tensor, variance: Tensor) -> Tensor:
-    """KL divergence of N(mean, variance) from N(0, 1), summed over the latent: (rows,)."""
+    """KL divergence of N(mean, variance) from N(0, 1), summed over the latent: (batch,)."""
     return 0.5 * (mean.square() + variance - 1.0 - variance.log()).sum(dim=1)
 
 
 def mmd(x: Tensor, y: Tensor) -> Tensor:
-    """Estimate the squared maximum mean discrepancy between samples x and y (rows, size).
+    """Estimate the squared maximum mean discrepancy between samples x and y (batch, size).
 
     This is the unbiased pairwise estimator (Gretton et al. 2012, eq. 4) with inverse multiquadric
     kernels, and it can be negative. Its mean over all splits into micro-batches equals the
@@ -48,10 +49,10 @@ def mmd(x: Tensor, y: Tensor) -> Tensor:
     single row gives 0.
     """
     pairs = _kernel(x, x) + _kernel(y, y) - _kernel(x, y) - _kernel(y, x)
-    rows = len(x)
-    return (pairs.sum() - pairs.diagonal().sum()) / max(1, rows * (rows - 1))
+    batch = len(x)
+    return (pairs.sum() - pairs.diagonal().sum()) / max(1, batch * (batch - 1))
 
 
 def _kernel(x: Tensor, y: Tensor) -> Tensor:
-    apart = (x.unsqueeze(1) - y.unsqueeze(0)).square().mean(dim=2)  # (rows, rows)
+    apart = (x.unsqueeze(1) - y.unsqueeze(0)).square().mean(dim=2)  # (batch, batch)
     return torch.stack([width / (width + apart) for width in WIDTHS]).sum(dim=0)

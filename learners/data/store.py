@@ -35,12 +35,17 @@ class SampleStore:
         limit: int | None,
         folder: Path | None,
     ) -> None:
-        self.shapes, self._slots, self._limit, self._folder = dict(shapes), slots, limit, folder
+        self.shapes = dict(shapes)
+        self._slots = slots
+        self._limit = limit
+        self._folder = folder
         self._used: set[int] = set()
         self._allocate(dict.fromkeys(shapes, np.dtype(np.float32)))
 
     def _allocate(self, dtypes: Mapping[str, np.dtype[Any]]) -> None:
-        shapes, slots, limit = self.shapes, self._slots, self._limit
+        shapes = self.shapes
+        slots = self._slots
+        limit = self._limit
         size = sum(dtypes[name].itemsize * math.prod(shape) for name, shape in shapes.items())
         self._near = slots if limit is None else min(slots, limit // max(size, 1))
         self._memory = {n: np.empty((self._near, *s), dtypes[n]) for n, s in shapes.items()}
@@ -79,7 +84,9 @@ class SampleStore:
             }
         )
         for slot in sorted(self._used):
-            self.put(slot, {name: rows[0] for name, rows in old.rows(np.array([slot])).items()})
+            self.put(
+                slot, {name: values[0] for name, values in old.stacked(np.array([slot])).items()}
+            )
 
     def take(self, name: str, slots: Array, out: Array | None = None) -> Array:
         """Stack array `name` of the given slots into (len(slots), ...), copying each row once."""
@@ -94,7 +101,7 @@ class SampleStore:
                 self._disk[name].read(int(slot) - self._near, _words(row))
         return out
 
-    def rows(self, slots: Array) -> dict[str, Array]:
+    def stacked(self, slots: Array) -> dict[str, Array]:
         """Return all arrays of the given slots, stacked."""
         return {name: self.take(name, slots) for name in self.shapes}
 
@@ -108,7 +115,8 @@ class ReferenceStore:
     """
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], *, ragged: bool = False) -> None:
-        self.shapes, self._ragged = dict(shapes), ragged
+        self.shapes = dict(shapes)
+        self._ragged = ragged
         self.samples: dict[int, dict[str, Array]] = {}
         self.by_reference = False  # whether any sample had a stored array
 
@@ -122,7 +130,7 @@ class ReferenceStore:
             return array
         return np.array(array, None if self._ragged or array.dtype == np.float64 else np.float32)
 
-    def rows(self, slots: Array) -> dict[str, Array]:
+    def stacked(self, slots: Array) -> dict[str, Array]:
         """Return the samples in these slots, stacked or joined, without fetching them."""
         samples = [self.samples[slot] for slot in slots.tolist()]
         if self._ragged or not samples:

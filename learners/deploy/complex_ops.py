@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 def real_arithmetic() -> Iterator[None]:
     """Trace these operations as real ones."""
     with _Rewriter(), ExitStack() as stack:
-        # neuraloperator has TensorLy plan each contraction, which would fix the number of rows.
+        # neuraloperator has TensorLy plan each contraction, which would fix the batch size.
         if (tensorly := sys.modules.get("tensorly")) and tensorly.get_backend() == "pytorch":
             register = tensorly.backend.BackendManager.register_backend_method
             stack.callback(register, "einsum", tensorly.backend.current_backend().einsum)

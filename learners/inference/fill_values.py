@@ -14,7 +14,7 @@ FIELDS = "transforms.fields:"
 
 
 def without_fills(array: Array, about: Mapping[str, Any]) -> Array:
-    """Return fields (rows, channels, *grid) with NaN for the fill values in an export's header.
+    """Return fields (batch, channels, *grid) with NaN for the fill values in an export's header.
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
     channel. A uniform channel, such as a parameter, has no fill values.

@@ -158,7 +158,8 @@ class ProcessGroupTransport(Transport):
         self._release()  # _open may have finished after close
 
     def _release(self) -> None:
-        backend, self._backend = self._backend, None
+        backend = self._backend
+        self._backend = None
         if backend is not None:
             self._abort(backend)
         self._pending.clear()

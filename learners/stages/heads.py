@@ -35,8 +35,8 @@ def apply_head(head: Tensor, activation: Tensor, output: Sequence[int]) -> Tenso
     if head.ndim == 3:
         x = functional.linear(x.movedim(1, -1), weight, bias).movedim(-1, 1)
         return x if x.shape == output else functional.interpolate(x, size=tuple(output[2:]))
-    rows = output[0]
-    x = x.movedim(x.shape.index(rows), 0) if rows in x.shape else x
-    x = x.reshape(1 if x.numel() % rows else rows, -1).expand(rows, -1)
+    batch = output[0]
+    x = x.movedim(x.shape.index(batch), 0) if batch in x.shape else x
+    x = x.reshape(1 if x.numel() % batch else batch, -1).expand(batch, -1)
     x = functional.adaptive_avg_pool1d(x, weight.shape[1])
     return functional.linear(x, weight, bias).view(*output)

@@ -15,10 +15,12 @@ from torch import Tensor
 
 def compress(activation: Tensor, density: float) -> tuple[Tensor, Tensor]:
     """Return the largest fraction `density` of each row's values, and a bit mask of them."""
-    rows = activation.flatten(1)
-    largest = rows.detach().abs().topk(math.ceil(density * rows.shape[1]), sorted=False).indices
-    mask = torch.zeros_like(rows, dtype=torch.bool).scatter_(1, largest, True)
-    return rows[mask], torch.from_numpy(np.packbits(mask.cpu().numpy()))
+    samples = activation.flatten(1)
+    largest = (
+        samples.detach().abs().topk(math.ceil(density * samples.shape[1]), sorted=False).indices
+    )
+    mask = torch.zeros_like(samples, dtype=torch.bool).scatter_(1, largest, True)
+    return samples[mask], torch.from_numpy(np.packbits(mask.cpu().numpy()))
 
 
 def expand(values: Tensor, bits: Tensor, shape: Sequence[int]) -> Tensor:

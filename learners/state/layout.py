@@ -41,7 +41,8 @@ class FlatLayout:
     def __init__(
         self, parameters: Iterable[nn.Parameter], *, flags: bool = False, buffer_size: int = 0
     ) -> None:
-        self._parameters, self._flags = list(parameters), flags
+        self._parameters = list(parameters)
+        self._flags = flags
         self.sizes = [as_real(p).numel() for p in self._parameters]
         self.offsets = [0, *accumulate(self.sizes)]
         self.gradient_size = self.offsets[-1]

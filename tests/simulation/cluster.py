@@ -225,6 +225,9 @@ class SimulatedCluster:
     def keep(self, value):
         return Reference(value, ready_at=0.0)
 
+    def shortage(self):
+        return ""
+
     def store_bytes(self):
         return self.object_store_bytes
 

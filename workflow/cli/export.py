@@ -62,7 +62,7 @@ def run(options: argparse.Namespace) -> int:
     )
     if graph := about.get("onnx"):
         inputs = (
-            f"{name} ({', '.join(str(size or 'any') for size in ['rows', *shape])})"
+            f"{name} ({', '.join(str(size or 'any') for size in ['batch', *shape])})"
             for name, shape in graph["inputs"].items()
         )
         print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")

@@ -20,12 +20,12 @@ from workflow.dataset.state import (
     StateRequests,
     unread_steps,
 )
+from workflow.driver.base_run import BaseRun
 from workflow.driver.checkpoints import resume
 from workflow.driver.conclusion import DRAIN_S
 from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.planning.plan import Plan
-from workflow.driver.run import BaseRun
 from workflow.driver.source import sources
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER

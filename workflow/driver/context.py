@@ -32,7 +32,7 @@ class Meter(Protocol):
 
 
 class DataContext(Protocol):
-    """The components and results of any run; implemented by `workflow.driver.run.BaseRun`.
+    """The components and results of any run; implemented by `workflow.driver.base_run.BaseRun`.
 
     Components are missing if the run failed before it built them.
     """

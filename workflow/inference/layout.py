@@ -57,15 +57,15 @@ def _box_variables(result: BoxResult) -> dict[str, Array | float]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _stack(rows: Sequence[Any]) -> Array:
-    """Stack rows that may be None or differ in size. The padding is NaN, or -1 for an integer."""
-    given = {i: np.asarray(row) for i, row in enumerate(rows) if row is not None}
+def _stack(samples: Sequence[Any]) -> Array:
+    """Stack samples that may be None or differ in size. The padding is NaN, or -1 for integers."""
+    given = {i: np.asarray(row) for i, row in enumerate(samples) if row is not None}
     shape = tuple(map(max, zip(*(row.shape for row in given.values()), strict=True)))
     integer = any(row.dtype.kind == "i" for row in given.values())
     double = any(row.ndim and row.dtype == np.float64 for row in given.values())
     padding = np.int64(-1) if integer else np.float64("nan") if double else np.float32("nan")
-    stacked = np.empty((len(rows), *shape), padding.dtype)
-    stacked[[i not in given or given[i].shape != shape for i in range(len(rows))]] = padding
+    stacked = np.empty((len(samples), *shape), padding.dtype)
+    stacked[[i not in given or given[i].shape != shape for i in range(len(samples))]] = padding
     for i, row in given.items():
         stacked[i, ...][tuple(map(slice, row.shape))] = row
     return stacked

@@ -112,7 +112,8 @@ class Dispatcher:
     def turn(self, timeout_s: float) -> None:
         """Wait up to `timeout_s`, dispatch completed calls oldest first, and check timeouts."""
         done = self._executor.wait(list(self._waiting), timeout_s)
-        before, self._turned_at = self._turned_at, time.monotonic()
+        before = self._turned_at
+        self._turned_at = time.monotonic()
         self._now += min(self._turned_at - before, timeout_s + OWN_WORK_S)
         self._dispatch(done)
         if self._now - self._checked_at >= CHECK_S_PER_CALL * len(self._waiting):
@@ -182,7 +183,8 @@ class RestartBudget:
             return
         log.warning("%s was lost: %s", name, why)
         self.by_node[name] = self.by_node.get(name, 0) + 1
-        now, progress = self.clock(), self.progress()
+        now = self.clock()
+        progress = self.progress()
         self._recent = [
             (then, reached)
             for then, reached in (*self._recent, (now, progress))

@@ -297,6 +297,10 @@ class Executor(Protocol):
         """Return the size of the object stores on the learners' nodes, or 0 if there are none."""
         ...
 
+    def shortage(self) -> str:
+        """Describe the resources that unstarted actors are waiting for, or return ""."""
+        ...
+
     def nodes_lost(self) -> int:
         """Return how many machines of the cluster are known to have died."""
         ...
@@ -408,6 +412,9 @@ class InlineExecutor:
 
     def store_bytes(self) -> int:
         return 0
+
+    def shortage(self) -> str:
+        return ""
 
     def nodes_lost(self) -> int:
         return 0

@@ -95,7 +95,8 @@ class _Meter:
     """Exports an actor's activity as Ray metrics, which Ray prefixes with `ray_`."""
 
     def __init__(self, node: str) -> None:
-        keys, own = ("node", "method"), {"node": node}
+        keys = ("node", "method")
+        own = {"node": node}
         self._calls = Counter("billow_node_calls", "Calls completed by an actor", keys)
         self._busy = Counter("billow_node_busy_seconds", "Time an actor spent in calls", keys)
         for counter in (self._calls, self._busy):
@@ -188,7 +189,8 @@ class _Actor:
         self, method: str, most: int, payloads: int, wait_s: float, arguments: Sequence[Any] = ()
     ) -> tuple[Any, ...]:
         if self._late is not None:
-            late, self._late = self._late, None
+            late = self._late
+            self._late = None
             raise late
         results: list[Any] = []
         found: list[Any] = []
@@ -348,7 +350,9 @@ class RayExecutor:
             gpus: GPUs reserved per actor, by kind.
             stopping: Whether to give up starting Ray, by raising StopWaiting.
         """
-        self._address, self._cpus, self._gpus = address, cpus, dict(gpus)
+        self._address = address
+        self._cpus = cpus
+        self._gpus = dict(gpus)
         self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb, stopping=stopping)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
@@ -373,7 +377,9 @@ class RayExecutor:
         self._dead_before = self._dead = self._dead_now = 0 if self._alone else _dead_nodes()
         self._counted_at = -math.inf
         self._failed = False  # it was raised, and the run is shutting down
-        self._shortage, self._shortage_at, self._listed_at = "", -math.inf, -math.inf
+        self._shortage = ""
+        self._shortage_at = -math.inf
+        self._listed_at = -math.inf
 
     def configure(self, config: Config, folder: Path) -> None:
         """Adapt placement, default GPU shares and clean-up to a run, before starting actors."""
@@ -468,7 +474,8 @@ class RayExecutor:
 
     def _unscheduled(self) -> str:
         """Name an unstarted actor whose reservation exceeds what any node has free."""
-        free, nodes = ray.available_resources(), self.cluster_nodes()
+        free = ray.available_resources()
+        nodes = self.cluster_nodes()
         limits = (
             ("GPU", self._gpus, min(free.get("GPU", 0), max(node.gpus for node in nodes))),
             ("CPU", self._cpus, min(free.get("CPU", 0), max(node.cpus for node in nodes))),
@@ -484,7 +491,8 @@ class RayExecutor:
         if self._alone:
             return {}
         if name in self._homes or time.monotonic() - self._listed_at > REFRESH_S:
-            self._cluster, self._listed_at = self.cluster_nodes(), time.monotonic()
+            self._cluster = self.cluster_nodes()
+            self._listed_at = time.monotonic()
         self._moved |= {(name, host) for host in self.avoided}
         home = self._homes[name] = pinned or self._preferred_place(name, kind)
         if home is None or len(self._cluster) == 1:
@@ -587,7 +595,8 @@ class RayExecutor:
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         self._report_problem()
         if self._fatal is not None:
-            fatal, self._fatal = self._fatal, None
+            fatal = self._fatal
+            self._fatal = None
             self._failed = True
             raise fatal
         if not calls:
@@ -648,7 +657,8 @@ class RayExecutor:
         hosts = (node.host for node in self._cluster if f"ip={node.address}," in trace)
         host = next(hosts, getattr(self._homes.get(actor.name), "host", socket.gethostname()))
         trace, _, gpus = trace.strip().partition(HELD)
-        actor.host, actor.gpus = host, gpus.replace("none", "")
+        actor.host = host
+        actor.gpus = gpus.replace("none", "")
         missing = re.search(r"No module named '[\w.]+'", trace)
         why = missing[0] if missing else trace.rpartition("\n")[2][:600]
         text = f"{actor.name} cannot start on {host}: {why.removeprefix(REFUSAL)}"
@@ -747,7 +757,8 @@ class RayExecutor:
         due = not self._alone and time.monotonic() - self._counted_at > REFRESH_S
         if due and self._ray_works():
             # Report the previous count, so that Ray has marked that node's objects as lost.
-            self._dead, self._dead_now = self._dead_now, _dead_nodes()
+            self._dead = self._dead_now
+            self._dead_now = _dead_nodes()
             self._counted_at = time.monotonic()
             if limit := ray_start.reported_limit():
                 self._monitor.note(MachineLimit(limit))
@@ -826,7 +837,8 @@ class RayExecutor:
 
     def _remove_spilled_samples(self) -> None:
         """Remove replay files on the other nodes, which may not share the driver's file system."""
-        folder, self._spill_folder = self._spill_folder, None
+        folder = self._spill_folder
+        self._spill_folder = None
         if folder is None:
             return
         remove = ray.remote(lambda: shutil.rmtree(folder, ignore_errors=True))

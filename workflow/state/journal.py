@@ -92,7 +92,8 @@ class Journal:
         if torn:  # an earlier writer was killed mid-line
             self.write("journal/torn", value=torn)
         if hold_s:
-            self._hold_s, self._some = hold_s, threading.Event()
+            self._hold_s = hold_s
+            self._some = threading.Event()
             threading.Thread(target=self._write_in_time, name=THREAD, daemon=True).start()
 
     def write(self, event: str, **fields: Any) -> None:
@@ -104,7 +105,7 @@ class Journal:
                 raise ValueError(f"{self.path}: cannot write '{event}': the journal is closed.")
             self._held.append((time.time(), event, fields))
             if not self._hold_s:
-                self._let_go()
+                self._flush_held()
             elif len(self._held) == 1:
                 self._some.set()
 
@@ -113,14 +114,14 @@ class Journal:
             self._some.wait()
             time.sleep(self._hold_s)
             with self._lock:
-                self._let_go()
+                self._flush_held()
                 if self._file >= 0:
                     self._some.clear()
 
     def size(self) -> int:
         """Flush and return the file size in bytes, which is the offset of the next event."""
         with self._lock:
-            self._let_go()
+            self._flush_held()
         return os.fstat(self._file).st_size
 
     def heartbeat(self) -> None:
@@ -129,7 +130,7 @@ class Journal:
 
     def close(self) -> None:
         with self._lock:
-            self._let_go()
+            self._flush_held()
             if self._file >= 0:
                 os.close(self._file)
                 self._file = -1
@@ -147,10 +148,11 @@ class Journal:
     ) -> None:
         self.close()
 
-    def _let_go(self) -> None:
+    def _flush_held(self) -> None:
         if self._held:
-            said, self._held = self._held, []
-            self._append([line for event in said if (line := self._line(*event))])
+            events = self._held
+            self._held = []
+            self._append([line for event in events if (line := self._line(*event))])
 
     def _line(self, t: float, event: str, fields: Event) -> bytes:
         try:
@@ -164,7 +166,8 @@ class Journal:
         if self.lost:
             note = {"source": self.source, "event": "journal/lost", "value": self.lost}
             lines = [encode({"t": time.time(), **note}), *lines]
-        block, written = b"".join(lines), 0
+        block = b"".join(lines)
+        written = 0
         try:
             while written < len(block):
                 written += os.write(self._file, block[written:])
@@ -333,7 +336,8 @@ class RollbackFilter:
 
     def passes(self, line: bytes, event: Event | None) -> bool:
         """Like `undoes`, for a caller that feeds every line of the file, in order."""
-        at, self._at = self._at, self._at + len(line)
+        at = self._at
+        self._at = self._at + len(line)
         return self.undoes(at, event)
 
 

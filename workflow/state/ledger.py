@@ -10,7 +10,7 @@ Every known box has exactly one outcome:
     trained       became a sample that contributed to at least one applied update
     untrained     became a sample that no update used (records why)
 
-The ledger also counts boxes produced, received and transformed, batch rows drawn and replayed from
+The ledger also counts boxes produced, received and transformed, samples drawn and replayed from
 the reservoir, and bytes published, read and kept. It does not balance if a box has no outcome or
 several, or if a reader counted boxes that were never entered.
 
@@ -117,7 +117,8 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
 
     def select(self, wanted: Callable[[LedgerEntry], object]) -> Iterator[tuple[Key, LedgerEntry]]:
         """Yield the wanted entries, decoding only their pages. Do not edit entries meanwhile."""
-        names, shared = [*self.streams], cache(self._from_value)
+        names = [*self.streams]
+        shared = cache(self._from_value)
         fits = cache(lambda value: bool(wanted(shared(value))))
         for stream, iteration, box, value in self.packed.rows(lambda group: fits(group.value)):
             if fits(value) and (key := Key(names[stream], iteration, box)) not in self.recent:
@@ -126,7 +127,8 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
 
     def counted(self) -> Iterator[tuple[str, LedgerEntry, int]]:
         """Yield (stream, entry, number of boxes that have it), which cover every box once."""
-        names, counts = [*self.streams], Counter[tuple[str, int]]()
+        names = [*self.streams]
+        counts = Counter[tuple[str, int]]()
         for group in self.packed.groups():
             counts[names[group.stream], group.value] += group.rows
         counts -= Counter((key.stream, value) for key, value in self._loaded.items())
@@ -135,7 +137,8 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
 
     def iterations(self, stream: str, *, received: bool = False) -> Array:
         """Return the sorted iteration numbers of a stream's boxes, or of the received ones."""
-        number, flag = self.streams.get(stream), RECEIVED * received
+        number = self.streams.get(stream)
+        flag = RECEIVED * received
         recent = (key for key, entry in self.recent.items() if entry.received or not received)
         found = [np.array([key.iteration for key in recent if key.stream == stream], np.int64)]
         for columns in self.packed.pages(lambda group: group.stream == number):
@@ -160,7 +163,8 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         self, state: Mapping[str, Array], streams: list[str], ends: list[tuple[Outcome, ...]]
     ) -> None:
         """Take over the packed entries of a checkpoint, with the tables that they refer to."""
-        self.streams, self.ends = {name: i for i, name in enumerate(streams)}, ends
+        self.streams = {name: i for i, name in enumerate(streams)}
+        self.ends = ends
         self._end_numbers = {end: i for i, end in enumerate(ends)}
         self.drawn, self.replayed = state["draws"].tolist()
         self.packed.load_state(state)
@@ -184,7 +188,8 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
             entry = LedgerEntry()
             self._count += 1
         else:
-            entry, self._loaded[key] = self._from_value(value), value
+            entry = self._from_value(value)
+            self._loaded[key] = value
         self.recent[key] = entry
         return entry
 
@@ -302,7 +307,8 @@ class Ledger:
 
     def take_changed(self) -> set[Key]:
         """Return and reset the set of recent boxes changed since the last call."""
-        changed, self.entries.changed = self.entries.changed, set()
+        changed = self.entries.changed
+        self.entries.changed = set()
         return changed
 
     def enter(self, key: Key, entry: LedgerEntry) -> None:
@@ -426,9 +432,11 @@ class Ledger:
             if (places := self._published.get(stream)) is not None:
                 received = [*map(places.get, received, repeat(len(places)))]
             if received:
-                first[stream], last[stream] = min(received), max(received)
+                first[stream] = min(received)
+                last[stream] = max(received)
         for key in keys:
-            entry, place = self.entries[key], self._place(key)
+            entry = self.entries[key]
+            place = self._place(key)
             gap = place < last.get(key.stream, place)
             fate, why = self._reported.get(key, (BoxOutcome.LOST, ""))
             if entry.transformed:
@@ -464,7 +472,9 @@ class Ledger:
             fates[fate.value] += boxes
             if why and boxes:
                 reasons[f"{fate.value}: stream: {why}"] += boxes
-        produced, received, transformed = self.unnumbered.total(), 0, 0
+        produced = self.unnumbered.total()
+        received = 0
+        transformed = 0
         for _, entry, boxes in self.entries.counted():
             produced += boxes * entry.produced
             received += boxes * entry.received
@@ -551,7 +561,8 @@ def restore_ledger(
         accepts_all: Whether `until` is certain to keep every box in a range of iterations.
     """
     try:
-        streams, ends = decode_json(state["streams"]), decode_json(state["ends"])
+        streams = decode_json(state["streams"])
+        ends = decode_json(state["ends"])
         fates = [tuple((BoxOutcome(fate), by, why) for fate, by, why in end) for end in ends]
         left_out: set[Key] = set()
         if "draws" in state:  # since checkpoint format 3

@@ -29,7 +29,7 @@ class Request:
         atomic: Nothing of it counts if a rank fails.
         alike: All learners do the same work, so an exception in a minority is their own fault.
         tolerant: A `Fault` is a result like any other.
-        wait_s: How long to wait for the rest after the first answer, if not `reducer.timeout_s`.
+        wait_s: How long to wait for the rest after the first reply, if not `reducer.timeout_s`.
         early: The ranks time out early, which is meant only for reducers.
     """
 
@@ -141,7 +141,7 @@ class RankGroup:
             self._memberships.append(reducers)
         self._pending: _SentRequest | None = None
         self._queued: _SentRequest | None = None
-        self._silent_s = 0.0  # allowed while no learner has answered
+        self._silent_s = 0.0  # allowed while no learner has replied
         self._learners_until = self._reducers_until = math.inf  # for the rest, once one has
         self.nodes: list[ActorHandle] = []
         self.interfaces = config.cluster.interfaces
@@ -169,7 +169,7 @@ class RankGroup:
     def form(self, nodes: Sequence[ActorHandle], handshake: Handshake) -> None:
         """Connect a new group, or call `on_failure`."""
 
-        def answered(replies: Replies) -> None:
+        def replied(replies: Replies) -> None:
             if replies.failed():
                 self.on_failure(replies)
                 return
@@ -185,11 +185,11 @@ class RankGroup:
                 self.nodes = []
                 self._learners.release()
                 raise
-            self.call(request, answered)
+            self.call(request, replied)
 
         self.nodes = list(nodes)
         self._connected_over = self.interfaces
-        self.call(next(handshake), answered)
+        self.call(next(handshake), replied)
 
     def call(self, request: Request, done: Callable[[Replies], None], extra_s: float = 0.0) -> None:
         """Call all ranks, and then `done`. The group is disbanded if any of them fails."""
@@ -214,9 +214,9 @@ class RankGroup:
             self._send(request, replies, rank)
 
     def watch(self) -> None:
-        """End a request that ranks have not answered in time."""
+        """End a request to which ranks have not replied in time."""
         if self._pending is not None and self._pending.replies.complete():
-            self._continue(self._pending.replies)  # the last answer exceeded the limit on restarts
+            self._continue(self._pending.replies)  # the last reply exceeded the limit on restarts
         if self._pending is None or not self._overdue(self._pending.replies):
             return
         replies = self._pending.replies
@@ -243,7 +243,7 @@ class RankGroup:
     def _overdue(self, replies: Replies) -> bool:
         dispatcher = self._driver.dispatcher
         missing = _missing(replies)
-        if self._learners_until == math.inf:  # no learner has answered
+        if self._learners_until == math.inf:  # no learner has replied
             return all(
                 dispatcher.silent_s(replies.calls[rank]) > self._silent_s for rank in missing
             )
@@ -273,10 +273,10 @@ class RankGroup:
         )
 
     def _expect(self, replies: Replies, rank: int) -> None:
-        answered = partial(self._answered, replies, rank)
-        self._driver.dispatcher.expect(replies.calls[rank], answered, answered, raised=answered)
+        replied = partial(self._replied, replies, rank)
+        self._driver.dispatcher.expect(replies.calls[rank], replied, replied, raised=replied)
 
-    def _answered(self, replies: Replies, rank: int, result: Any) -> None:
+    def _replied(self, replies: Replies, rank: int, result: Any) -> None:
         if self._pending is None or self._pending.replies is not replies:
             return
         node = replies.nodes[rank]
@@ -311,22 +311,22 @@ class RankGroup:
     def _await_queued(self, request: Request, replies: Replies, queued: Replies) -> None:
         """Let the ranks that went on add their fault in the next block, which may be the cause."""
 
-        def answered(rank: int, report: BlockReport, result: Any) -> None:
+        def replied(rank: int, report: BlockReport, result: Any) -> None:
             if isinstance(result, BlockReport):
                 result = replace(report, fault=result.fault)
             elif isinstance(result, PayloadLost):  # it never started that block
                 result = report
-            self._answered(replies, rank, result)
+            self._replied(replies, rank, result)
 
         for rank, report in [*replies.results.items()]:
             if rank in queued.calls and report.goes_on(request.steps):
                 del replies.results[rank]
                 call = replies.calls[rank] = queued.calls.pop(rank)
-                handler = partial(answered, rank, report)
+                handler = partial(replied, rank, report)
                 self._driver.dispatcher.expect(call, handler, handler, raised=handler)
 
     def _limit_wait(self, request: Request, fault: Fault | None) -> None:
-        """Set how long the other ranks may take, now that one has answered."""
+        """Set how long the other ranks may take, now that one has replied."""
         now = self._driver.dispatcher.now()
         learners_s = reducers_s = GRACE_S + (request.wait_s or self._config.reducer.timeout_s)
         timed_out = fault is not None and fault.kind is FaultKind.TIMEOUT

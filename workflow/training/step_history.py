@@ -29,7 +29,8 @@ class StepHistory:
     """
 
     def __init__(self, ledger: Ledger, *, budget_bytes: float) -> None:
-        self._ledger, self._budget_bytes = ledger, budget_bytes
+        self._ledger = ledger
+        self._budget_bytes = budget_bytes
         self._records: deque[StepRecord] = deque()
         self._batches: dict[int, PreparedStep] = {}
 

@@ -45,7 +45,7 @@ def leaky(run_small, monkeypatch):
     """Run the small workflow, and lose something on the way."""
 
     def run(*overrides, method, number=4):
-        monkeypatch.setattr("workflow.driver.run.InlineExecutor", Leaky)
+        monkeypatch.setattr("workflow.driver.base_run.InlineExecutor", Leaky)
         monkeypatch.setattr(Leaky, "method", method)
         monkeypatch.setattr(Leaky, "number", number)
         finished = run_small(SHORT, *overrides, inline=True)

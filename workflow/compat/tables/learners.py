@@ -56,6 +56,8 @@ NAMES: dict[str, str] = {
 }
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.data.store:ReferenceStore": {"rows": "stacked"},
+    "learners.data.store:SampleStore": {"rows": "stacked"},
     "learners.dataset:TensorBatch": {"rows": "sample_keys"},
     "learners.optimizers:Adam": {"lr_rows": "lr_batch_size", "for_rows": "for_batch_size"},
     "learners.optimizers:SGD": {"lr_rows": "lr_batch_size", "for_rows": "for_batch_size"},

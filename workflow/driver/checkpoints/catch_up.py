@@ -21,7 +21,8 @@ class CatchUp:
     """Counts the steps that the weights of `saved` have taken since its resume state."""
 
     def __init__(self, run: RunContext, saved: resume.LoadedCheckpoint) -> None:
-        self._run, self._step = run, saved.facts["step"]
+        self._run = run
+        self._step = saved.facts["step"]
         self._rereads = not resume.is_external_live_stream(run.plan)
         events = read_journal(run.journal.path)
         skipped = (event["step"] for event in events if event["event"] == "reduce/skipped")

@@ -43,7 +43,8 @@ def find_divergence(run: RunContext) -> dict[str, Any] | None:
     losses = run.losses or _losses_after_failure(run)
     if losses.keys() != {"first", "last"}:
         return None
-    first, last = losses["first"]["total"], losses["last"]["total"]
+    first = losses["first"]["total"]
+    last = losses["last"]["total"]
     if not has_diverged(first, last):
         return None
     good = last_good_checkpoint(run.folder, before=run.training.steps)

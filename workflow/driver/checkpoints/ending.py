@@ -65,7 +65,8 @@ def save_after_error(
     if run.learners.initial_state is None:
         return
     checkpointer.frames_in_driver = True  # Ray may be unable to start a helper
-    collector, why = _Collector(run, tolerant=True), "no healthy learner was left"
+    collector = _Collector(run, tolerant=True)
+    why = "no healthy learner was left"
     attempt(run.learners.close)
     if found := attempt(collector.collect):
         state = found[0]
@@ -107,7 +108,8 @@ def _from_optimizer_shards(run: RunContext, saved_step: int) -> Weights | None:
         return None
     earlier: list[Any] = []
     run.learners.state(earlier.append)  # without a source, that of the last checkpoint
-    fetch, here = run.executor.fetch, InlineExecutor()
+    fetch = run.executor.fetch
+    here = InlineExecutor()
     learner, _ = ActorFactory(here, run.plan, run.source.make_reader(), run.folder).learner(
         "learner-0"
     )
@@ -142,11 +144,13 @@ class _Collector:
     """Gets the majority's weights from a closed group. If `tolerant`, it ignores further errors."""
 
     def __init__(self, run: RunContext, *, tolerant: bool) -> None:
-        self._run, self._tolerant = run, tolerant
+        self._run = run
+        self._tolerant = tolerant
 
     def collect(self) -> tuple[Mapping[str, Array], Any] | None:
         """Return a learner's state and its reference, or None if no learner has a healthy one."""
-        run, learners = self._run, self._run.learners
+        run = self._run
+        learners = self._run.learners
         self.wait(run.training.settled, SETTLE_S)
         self.wait(
             lambda: 2 * len(learners.in_step()) >= len(learners.able()), run.config.patience_s
@@ -160,7 +164,8 @@ class _Collector:
         return None
 
     def _ask(self) -> tuple[Mapping[str, Array], Any] | None:
-        run, learners = self._run, self._run.learners
+        run = self._run
+        learners = self._run.learners
         source = learners.source()
         if source is None or source.name not in learners.in_step():
             return None
@@ -186,7 +191,8 @@ class _Collector:
     def wait(self, done: Callable[[], bool], within_s: float) -> None:
         """Handle results until `done`, without starting new work."""
         run = self._run
-        until, errors_left = run.dispatcher.now() + within_s, 2 * len(run.dispatcher) + ATTEMPTS
+        until = run.dispatcher.now() + within_s
+        errors_left = 2 * len(run.dispatcher) + ATTEMPTS
         while not done() and run.dispatcher.now() < until and errors_left:
             if run.inline and not len(run.dispatcher):
                 break

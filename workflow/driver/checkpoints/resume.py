@@ -238,7 +238,8 @@ def _set_recordings_aside(folder: Path) -> None:
 
 def fixed_settings(plan: Plan) -> dict[str, Any]:
     """Return the settings that must not change on resume, as JSON values by their stored keys."""
-    config, layout = plan.config, plan.config.source.layout
+    config = plan.config
+    layout = plan.config.source.layout
     replay = config.replay.model_dump(mode="json", exclude={*FREE})
     replay["micro_batches"] = config.parts
     sums = {
@@ -287,7 +288,8 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         ConfigError: The step limit has been reached, or fixed settings have changed. The
             message lists every changed key.
     """
-    limit, step = plan.config.limits.max_steps, saved.facts["step"]
+    limit = plan.config.limits.max_steps
+    step = saved.facts["step"]
     if limit is not None and step >= limit:
         raise ConfigError(
             f"limits.max_steps is {limit}, but {saved.path} already has {step} training steps. "
@@ -336,7 +338,8 @@ def _default_fields(plugin: Any, where: str) -> Iterator[str]:
         return
     for field in dataclasses.fields(plugin):
         if field.init:
-            value, factory = getattr(plugin, field.name), field.default_factory
+            value = getattr(plugin, field.name)
+            factory = field.default_factory
             default = field.default if factory is dataclasses.MISSING else factory()
             if repr(value) == repr(default):
                 yield f"{where}.{field.name}"
@@ -404,7 +407,8 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     """Load everything but the state of the learners and reducers."""
     loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(saved.rest.arrays))
     saved = dataclasses.replace(saved, rest=loaded)
-    plain, position = saved.rest.plain, saved.rest.plain["position"]
+    plain = saved.rest.plain
+    position = saved.rest.plain["position"]
     ledger = arrays_with_prefix(saved, "ledger")
     ahead = restore_ledger(run.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
@@ -477,7 +481,8 @@ def drop_unfinished_boxes(
 
     These are the boxes `ahead` of it, which its ledger has, and those that only the journal has.
     """
-    keys, position = set(ahead), saved.rest.plain["position"]
+    keys = set(ahead)
+    position = saved.rest.plain["position"]
     unseen = {(position["stream"], iteration) for iteration in position.get("ahead", ())}
     for at, event in events_reversed(run.journal.path, ["stream/iteration", "frame/dropped"]):
         assigned = event["event"] == "stream/iteration"  # a drop may be logged before that
@@ -513,7 +518,8 @@ def count_gap(run: DataContext) -> None:
     numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
     if len(numbers) < 2:
         return
-    last, period = numbers[-1], min(b - a for a, b in pairwise(numbers[-5:]))
+    last = numbers[-1]
+    period = min(b - a for a, b in pairwise(numbers[-5:]))
     missed = range(last + period, first, period) if (first - last) % period == 0 else ()
     for seen in [Key(s, last, box) for s in sorted(earlier) for box in entries.boxes(s, last)]:
         for iteration in missed:

@@ -32,7 +32,9 @@ class BottleneckMeter:
     """
 
     def __init__(self, run: DataContext, *, inline: bool, overlapping: bool) -> None:
-        self._run, self._inline, self._overlapping = run, inline, overlapping
+        self._run = run
+        self._inline = inline
+        self._overlapping = overlapping
         self.earlier: Mapping[str, float] = {}  # seconds by stage, before a resume
         self._timed = {"feed": 0.0, "produce": 0.0}
         self._first: dict[str, float] | None = None  # the counters after the first step
@@ -52,13 +54,15 @@ class BottleneckMeter:
 
     def turn(self, *, waiting: bool) -> None:
         """Note what the loop is about to wait for. `waiting`: the learners have no step."""
-        run, now = self._run, time.monotonic()
+        run = self._run
+        now = time.monotonic()
         states = self._learner_state(waiting), self._reader_state()
         for state in self._states:
             self._sampled[state] += now - self._at
         if states[0] == self._states[0] == "upstream":  # no step ran in between, even inline
             self._sampled["polling"] += now - self._at
-        self._at, self._states = now, states
+        self._at = now
+        self._states = states
         if self._steps is not None and self._steps != run.training.steps:
             in_flight = run.ingest.in_flight
             self._last = {
@@ -99,7 +103,8 @@ class BottleneckMeter:
             causes = self._inline_causes(took) if self._inline else self._causes(took)
             waited = min(took["waited"] if self._overlapping else sum(causes.values()), took["now"])
             if (total := sum(causes.values())) <= 0:
-                causes, total = {"batches": 1.0}, 1.0
+                causes = {"batches": 1.0}
+                total = 1.0
             seconds.update({stage: waited * part / total for stage, part in causes.items()})
             seconds.update({"learners": took["now"] - waited})
         return {stage: seconds[stage] + self.earlier.get(stage, 0.0) for stage in STAGES}
@@ -118,7 +123,8 @@ class BottleneckMeter:
 
     def _causes(self, took: Mapping[str, float]) -> dict[str, float]:
         """Return weights by which the waiting time is divided."""
-        readers, total = max(1, len(self._run.ingest.readers)), took["busy"] + took["open"]
+        readers = max(1, len(self._run.ingest.readers))
+        total = took["busy"] + took["open"]
         work = (took["transfer"] + took["transforms"]) / readers
         # The rest of a reader's time, such as for storing its results, counts as transfer.
         idle = max(0.0, min(took["idle"] / readers, total - max(took["busy"], work)))

@@ -84,10 +84,13 @@ class Pacing:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore the counters. A changed `batches_per_sample` applies to future samples only."""
-        self.per_shard, self.samples = [*state["per_shard"]], state["samples"]
-        self.extra, self._start = state["extra"], state["start"]
+        self.per_shard = [*state["per_shard"]]
+        self.samples = state["samples"]
+        self.extra = state["extra"]
+        self._start = state["start"]
         self.after_end = state.get("after_end", 0)  # not in older checkpoints
-        self._more, self._spare = state["more"], state["spare"]
+        self._more = state["more"]
+        self._spare = state["spare"]
         if self._start is not None and state["batches_per_sample"] != self.batches_per_sample:
             earlier = (self.samples - self._start) * state["batches_per_sample"]
             if self.batches_per_sample:
@@ -114,9 +117,11 @@ class Pacing:
 
 def make_pacing(config: Config) -> Pacing:
     """Create the pacing for a config."""
-    replay, asked = config.replay, config.replay.batches_per_sample
+    replay = config.replay
+    asked = config.replay.batches_per_sample
     least, most = (asked.min, asked.max) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
-    source, budget = config.source, None
+    source = config.source
+    budget = None
     from_files = source.contact is not None and source.stream.engine != "sst"  # no writer waits
     if replay.stall_budget is not None and not from_files:
         budget = StallBudget(replay.stall_budget, queue=config.transforms.prefetch)

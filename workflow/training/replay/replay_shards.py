@@ -55,8 +55,10 @@ class ShardSupervisor:
         capacity: int,
         checkpointed: Callable[[], Mapping[str, Array]],
     ) -> None:
-        self._driver, self._start = driver, start
-        self._capacity, self._checkpointed = capacity, checkpointed
+        self._driver = driver
+        self._start = start
+        self._capacity = capacity
+        self._checkpointed = checkpointed
         self._snapshot: Any = None
         self._log: list[ShardCall] = []
         self._samples = self._calls = 0  # since the last snapshot was requested
@@ -91,7 +93,8 @@ class ShardSupervisor:
         """
         if not self._capacity:
             self._calls = MAX_LOG  # the log is incomplete, so take a snapshot at once
-        self._capacity, self._by_reference = max(1, held // OFTEN), True
+        self._capacity = max(1, held // OFTEN)
+        self._by_reference = True
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Load a checkpoint's state, and then repeat the calls since the last snapshot."""
@@ -143,7 +146,8 @@ class ShardSupervisor:
     def _rewind(self) -> bool:
         """Load the newest checkpoint and repeat only the pending calls. False if there is none."""
         if state := self._checkpointed():
-            self.rewound, self._log = True, [call for call in self._log if call.take is not None]
+            self.rewound = True
+            self._log = [call for call in self._log if call.take is not None]
             self.load_state(state)
         return bool(state)
 
@@ -174,10 +178,12 @@ class ShardSupervisor:
         if isinstance(result, BillowError):
             raise result
         if call.snapshot is not None and call in self._log:  # calls run in order: it is complete
-            self._snapshot, call.snapshot = call.snapshot, None
+            self._snapshot = call.snapshot
+            call.snapshot = None
             self._restorable = True
             del self._log[: self._log.index(call)]
-        take, call.take = call.take, None
+        take = call.take
+        call.take = None
         if take is not None:
             self._backlog = 0
             take(result, future.payloads)

@@ -1,0 +1,437 @@
+"""Build the data path of a run from its plan, and drive the main loop.
+
+    producer ─▶ ingest (transform actors) ─▶ replay shards ─▶ trainer ─▶ summary
+
+`BaseRun.go` is the entry point. The same loop drives inline actors and Ray actors.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import signal
+import socket
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from workflow.driver import ensembles, summary
+from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.snapshot import SnapshotWriter
+from workflow.driver.factory import ActorFactory, stores_frames
+from workflow.driver.ingest import build_ingest
+from workflow.driver.monitoring.bottleneck import BottleneckMeter
+from workflow.driver.monitoring.caches import CacheStarter
+from workflow.driver.planning.plan import Plan
+from workflow.driver.source import recording, sources
+from workflow.driver.source.source_restarts import SourceSupervisor
+from workflow.errors import BillowError, DataError
+from workflow.garbage import collection_paused, existing_objects_frozen
+from workflow.ingest import chain as chains
+from workflow.monitor.memory import MemorySampler
+from workflow.process.signals import StopRequests, StopWaiting, handling
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.executor import (
+    ActorHandle,
+    Executor,
+    InlineExecutor,
+    gather_results,
+)
+from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
+from workflow.state.ledger import Ledger
+from workflow.state.liveness import Heartbeat
+from workflow.training.protocols import Trainer
+from workflow.training.replay.batch_scheduler import BatchScheduler
+from workflow.training.replay.pacing import make_pacing
+from workflow.training.validation.previews import predicted_fields
+from workflow.training.validation.validator import Validator
+from workflow.types import StreamState
+from workflow.utils.limits import with_advice
+from workflow.utils.processes import process_identity
+from workflow.utils.tracebacks import describe_error, user_lines
+
+log = logging.getLogger(__name__)
+
+TURN_S = 0.2  # longest wait for a result before timeouts are checked
+DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
+LEAVE_S = 5.0  # timeout for transform actors to disconnect
+STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
+
+
+class BaseRun(ABC):
+    """The life cycle and the main loop of a run. A subclass supplies the trainer.
+
+    For the arguments, see `Run`.
+    """
+
+    training: Trainer
+
+    def __init__(
+        self,
+        plan: Plan,
+        folder: Path,
+        *,
+        inline: bool,
+        saved: resume.LoadedCheckpoint | None,
+        signals: bool,
+    ) -> None:
+        self.plan = plan
+        self.folder = folder
+        self.inline = inline
+        self._saved = saved
+        self.config = plan.config
+        self.began = time.time()
+        replay = self.config.replay
+        self.ledger = Ledger(in_use=self.config.parts * (replay.recent + replay.reservoir))
+        self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
+        self.validator = Validator(
+            self.config.validation,
+            plan.learner,
+            normaliser=plan.normaliser,
+            journal=self.journal,
+            fields=predicted_fields(plan.chain, plan.model),
+            model=plan.model,
+            history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
+        )
+        self._signals = signals
+        self._stop = StopRequests()
+        self.status = "failed"
+        self.reason = ""
+        self.losses: dict[str, dict[str, float]] = {}
+        self.digests: dict[str, str] = {}
+        self.peaks: dict[str, int] = {}
+        self.damaged_frames = 0
+        self._feed_failed = False
+        self.restarts = RestartBudget(
+            limit=self.config.learners.max_restarts,
+            progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
+        )
+        self.checkpointer: SnapshotWriter[Any] | None = None
+        self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
+        self._caches = CacheStarter(folder, self.journal)
+        self._memory = MemorySampler(
+            self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
+        )
+
+    # ------------------------------------------------------------ life cycle
+
+    def go(self) -> dict[str, Any]:
+        """Execute the run and return its summary, which is written even if the run fails."""
+        with handling(self._stop.ask) if self._signals else nullcontext():
+            return self._execute()
+
+    def _execute(self) -> dict[str, Any]:
+        if self._saved is not None:
+            self.journal.write(RESUME, **resume.resume_event_fields(self._saved))
+            self.journal.size()  # flushes, so that the console omits the undone events
+        self.journal.write(
+            "run/start",
+            **process_identity(),
+            name=self.config.name,
+            inline=self.inline,
+            iterations=None if self.config.source.ensemble else self.plan.iterations,
+            max_steps=self.config.limits.max_steps,
+            steps_after_end=self.config.limits.steps_after_end,
+        )
+        self.source = self._make_source()
+        self.recorders = recording.make_recorders(
+            self.plan, self.folder, self.journal, inline=self.inline
+        )
+        executor: Executor | None = None
+        self._heartbeat = Heartbeat(self.journal)
+        try:
+            # Loading an inline producer, or connecting to a cluster, can block for minutes.
+            if self.config.cluster.address is not None:
+                self._stop.waiting = True
+                executor = (
+                    self._make_executor()
+                )  # first, as it chooses the stream's network interface
+            self._stop.waiting = self.inline
+            ensembles.rewind(self.config, self.folder, self._saved)
+            self.source.start()
+            executor = executor or self._make_executor()
+            self._stop.waiting = False
+            self._build(executor)
+            with nullcontext() if self.inline else existing_objects_frozen():
+                self._train()
+            if self.status == "ended":
+                self.reason = self.supervisor.after_the_end()
+        except StopWaiting:
+            self._set_outcome("stopped", f"by {self.stop_asked}, before training began")
+        except BillowError as e:
+            self._note_error(e, "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)]))
+            log.error("%s", self.reason)
+        except Exception as e:  # from a plug-in, or a bug in Billow
+            self._note_error(e, describe_error(e))
+            log.error("%s", self.reason, exc_info=not user_lines(e))
+        except BaseException as e:  # record it in the summary, then propagate
+            self._set_outcome("failed", repr(e))
+            raise
+        finally:
+            self._stop.waiting = False
+            self._heartbeat.by_itself = True
+            try:
+                summary = self._close(executor)
+            finally:
+                self._heartbeat.close()
+            self.journal.write("run/end", value=self.status, why=self.reason)
+            self.journal.close()
+        return summary
+
+    def _set_outcome(self, status: str, reason: str) -> None:
+        self.status = status
+        self.reason = reason
+
+    def _note_error(self, error: Exception, reason: str) -> None:
+        self._set_outcome("failed", reason)
+
+    def _close(self, executor: Executor | None) -> dict[str, Any]:
+        """Stop everything that the run started, then write and return the summary."""
+        for step in self._closing_steps(executor):
+            try:
+                step()
+            except Exception as e:  # the summary is still due
+                if self.status != "failed":
+                    self.fail(describe_error(e))
+        try:
+            return self._summary()
+        finally:
+            if executor is not None:
+                executor.close()
+            shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
+
+    def _closing_steps(self, executor: Executor | None) -> list[Callable[[], None]]:
+        steps: list[Callable[[], None]] = [partial(self._leave_stream, executor), self.source.stop]
+        if self.checkpointer is not None:
+            steps.append(self.checkpointer.close)
+        return steps
+
+    def ask_to_stop(self, number: int = signal.SIGINT, frame: Any = None) -> None:
+        """Stop at the next step boundary with a checkpoint, or at once on a repeated SIGINT."""
+        self._stop.ask(number, frame)
+
+    @property
+    def stop_asked(self) -> str:
+        """The name of the signal that requested a stop, or an empty string."""
+        return self._stop.name
+
+    @stop_asked.setter
+    def stop_asked(self, name: str) -> None:
+        self._stop.name = name
+
+    def fail(self, reason: str) -> None:
+        """Mark the run as failed, keeping the reason of an earlier failure."""
+        log.error("%s", reason)
+        earlier = self.reason if self.status == "failed" else ""
+        self._set_outcome("failed", "; ".join(filter(None, [earlier, reason])))
+
+    # ------------------------------------------------------------ building
+
+    def _make_source(self) -> sources.Source:
+        return sources.make_source(
+            self.plan,
+            self.folder,
+            inline=self.inline,
+            first=resume.first_generation(self.plan, self._saved, self.journal.path),
+        )
+
+    def _make_executor(self) -> Executor:
+        if self.inline:
+            return InlineExecutor()
+        # Ray is imported only by runs that use it
+        with collection_paused():
+            from workflow.runtime.ray_executor import make_executor
+
+        return make_executor(
+            self.config,
+            self.journal,
+            stores=stores_frames(self.plan),
+            stopping=lambda: bool(self.stop_asked),
+        )
+
+    def _build(self, executor: Executor) -> None:
+        config = self.config
+        plan = self.plan
+        self.executor = executor
+        self.dispatcher = Dispatcher(executor)
+        actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder)
+        driver = DriverContext(
+            executor=executor,
+            dispatcher=self.dispatcher,
+            ledger=self.ledger,
+            journal=self.journal,
+            restarts=self.restarts,
+            patience_s=config.patience_s,
+        )
+        snapshots = not (self.inline or config.replay.memory_mb)  # of shards that copy samples
+        self.feed = BatchScheduler(
+            driver,
+            pacing=make_pacing(config),
+            normaliser=plan.normaliser,
+            start=actors.shard,
+            prepare=config.replay.prefetch,
+            lag=plan.lag,
+            on_loss=ensembles.loss_listener(config, self.journal),
+            capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
+            checkpointed=partial(resume.newest_replay_state, executor, self.folder),
+        )
+        self.feed.moments = plan.moments
+        self._build_training(driver, actors)
+        self._build_ingest(driver, actors)
+
+    @abstractmethod
+    def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
+        """Set `training`."""
+
+    def _build_ingest(self, driver: DriverContext, actors: ActorFactory) -> None:
+        self.ingest = build_ingest(driver, self.plan, self.source, actors, inline=self.inline)
+        self.supervisor = SourceSupervisor(
+            self.source, self.ingest, self.training, self.config, self.journal
+        )
+        self.supervisor.begin()
+
+    # ------------------------------------------------------------ the loop
+
+    @abstractmethod
+    def _train(self) -> None:
+        """Restore any checkpoint, set the checkpointer, run `_loop`, and save the result."""
+
+    def _loop(self) -> None:
+        """Give every component its turn until the run is over. None of them blocks on Ray."""
+        assert self.checkpointer is not None
+        self._heartbeat.by_itself = False
+        while not self._finished():
+            # Inline, compiling and opening the stream block this thread, so a signal may raise.
+            self._stop.waiting = self.inline and self._nothing_to_save()
+            self.meter.time("produce", self.supervisor.produce)
+            if self._may_train():
+                self.training.turn()  # the learners need not wait while batches are requested
+                self._feed()
+                self.training.turn()
+            self.ingest.turn()
+            self._stop.waiting = False
+            self.meter.turn(waiting=self.training.between_steps())
+            self._wait()
+            self.checkpointer.turn()
+            self._supervise()
+        self._heartbeat.by_itself = True
+
+    @abstractmethod
+    def _finished(self) -> bool:
+        """Return whether the run is over, and set its status and reason."""
+
+    def _nothing_to_save(self) -> bool:
+        return not (self.ingest.iterations or self.training.steps)
+
+    def _may_train(self) -> bool:
+        """Return whether steps may start and batches be drawn, which a due checkpoint forbids."""
+        assert self.checkpointer is not None
+        return not self.checkpointer.due()
+
+    def _wait(self) -> None:
+        """Wait for the results of actors, and pass them to their handlers."""
+        self.dispatcher.turn(TURN_S)
+
+    @abstractmethod
+    def _supervise(self) -> None:
+        """Do the periodic work, which includes `_supervise_source`."""
+
+    def _feed(self) -> None:
+        try:
+            self.meter.time("feed", partial(self.feed.turn, self.ingest.ready))
+        except Exception:
+            self._feed_failed = True  # an iteration may be consumed but not yet in replay
+            raise
+
+    def _supervise_source(self) -> None:
+        self.ingest.watch()
+        self.supervisor.watch()
+        begun = self.ingest.in_flight.begun
+        ways = {"": self.ingest.contact} | self.ingest.stream_join.contacts()
+        for name, recorder in self.recorders.items():
+            recorder.watch(self.source, ways[name], begun=begun)
+        if begun and self._saved is not None:
+            resume.count_gap(self)
+            self._saved = None  # free its copy of the replay buffers
+        self._watch_drops()
+        self.validator.windows.collect(self.executor, self.feed.held_out)
+        self._memory.turn()
+        self._caches.turn()
+
+    def _exhausted(self) -> bool:
+        """Return whether the step limit or the end of the data is reached, and set the status."""
+        limit = self.config.limits.max_steps
+        if limit is not None and self.training.steps >= limit:
+            self._set_outcome("stopped", f"limits.max_steps: {limit} reached")
+            return True
+        if not (self.ingest.over() and not self.ingest.ready and self.training.idle()):
+            return False
+        if self.ingest.status.state is StreamState.PRODUCER_LOST:
+            self._set_outcome("failed", self.supervisor.lost_for_good())
+            return True
+        if lost := self.ingest.stream_join.lost():
+            self._set_outcome("failed", f"{self.ingest.stream} ended, but {lost}")
+            return True
+        after_end = self.config.limits.steps_after_end
+        if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
+            self.feed.pacing.after_end = after_end
+            return False
+        self._set_outcome("ended", "")
+        return True
+
+    def _watch_drops(self) -> None:
+        """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
+        received = self.ingest.in_flight.outcomes.received
+        unusable = self.ingest.in_flight.outcomes.unusable
+        limit = self.config.limits.max_dropped
+        if received >= DROPS_FROM and unusable > limit * received:
+            reasons = self.ledger.balance().reasons
+            worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
+            raise DataError(
+                f"limits.max_dropped: {unusable} of {received} boxes were dropped, above the "
+                f"limit of {limit:.0%}. Most common reason: {worst}. The stream contains "
+                f"{', '.join(self.ingest.in_flight.records)}. Fix the stream or the transforms."
+                + (STATIC_HINT if "missing:" in worst else "")
+            )
+
+    def _local_actors(self) -> list[ActorHandle]:
+        handles = [*self._training_actors(), *self.feed.shards]
+        handles += [r.node for r in self.ingest.readers.values()]
+        handles += [p.node for p in self.ingest.stream_join.streams if p.node is not None]
+        if (ordered := self.ingest.in_flight.ordered) is not None:
+            handles += ordered.actors.values()
+        here = socket.gethostname()  # a remote pid would name an unrelated local process
+        return [h for h in handles if h.host == here]
+
+    def _training_actors(self) -> list[ActorHandle]:
+        return []
+
+    # ------------------------------------------------------------ the end
+
+    def _leave_stream(self, executor: Executor | None) -> None:
+        """Disconnect all readers, which unblocks a writer that is waiting for them."""
+        if executor is not None and hasattr(self, "ingest"):
+            newest = max((r.last_iteration for r in self.ingest.readers.values()), default=-1)
+            seen = {"": None if self.ingest.status.over() else newest}
+            seen |= self.ingest.stream_join.seen()
+            for name, recorder in self.recorders.items():
+                recorder.finish(seen[name])
+            gather_results(executor, self.ingest.leave(), within_s=LEAVE_S)
+
+    def replaced(self) -> int:
+        """Return the number of actor and producer restarts, including those before a resume."""
+        comebacks = self.supervisor.reconnections if hasattr(self, "supervisor") else 0
+        return self.restarts.earlier + self.restarts.count + comebacks
+
+    def divergence(self) -> dict[str, Any] | None:
+        """Return the summary's `divergence`."""
+        return None
+
+    def _summary(self) -> dict[str, Any]:
+        if self.status == "failed":
+            self.reason = with_advice(self.reason)
+        return summary.write_summary(self)
