@@ -6,11 +6,10 @@
         average.safetensors     with learners.ema, the averaged parameters
         moments.safetensors     the normalisation statistics that the weights were trained with
         resume.safetensors      replay, prefetched batches, held-out samples, ledger, reducer
-        resume.json             counters and stream position; see
-workflow/driver/checkpoints/resume.py         frames.json, frames/    those of its arrays that are
-stored frames; see `frame_files`         checkpoint.json         step, digest, plug-ins, the size
-and CRC-32 of each other file                                 outside frames/, and a CRC-32 of its
-own content
+        resume.json             counters and stream position; see the driver's `resume`
+        frames.json, frames/    those of its arrays that are stored frames; see `frame_files`
+        checkpoint.json         step, digest, plug-ins, the size and CRC-32 of each other file
+                                outside frames/, and a CRC-32 of its own content
 
 Inference needs neither the `resume` files nor the frames. A checkpoint without resume.json is
 incomplete: it has the weights, and a resume takes the rest from `resume_base`.
