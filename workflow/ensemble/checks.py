@@ -39,4 +39,4 @@ def design_settings(config: Config) -> dict[str, Any]:
     if (ensemble := config.source.ensemble) is None:
         return {}
     fixed = ensemble.model_dump(mode="json", include={"parameters", "design", "members"})
-    return {"source.ensemble": fixed, "validation.every": config.validation.every}
+    return {"source.ensemble": fixed, "held_out.every": config.validation.every}  # the stored key

@@ -130,7 +130,11 @@ def test_a_file_predicts_without_trust_and_refuses_bad_input(tmp_path):
     assert relative(found, expected) < 1e-4
     with pytest.raises(CheckpointError, match="trust="):
         loaded.losses(case.held_out)
-    for arrays, says in [({}, "missing"), ({"input": np.ones(64)}, "rows"), ({"x": 1}, "got 'x'")]:
+    for arrays, says in [
+        ({}, "missing"),
+        ({"input": np.ones(64)}, "samples"),
+        ({"x": 1}, "got 'x'"),
+    ]:
         with pytest.raises(DataError, match=says):
             loaded.predict(arrays)
     out.write_bytes(out.read_bytes()[:5000])
