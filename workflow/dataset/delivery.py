@@ -55,7 +55,7 @@ class BatchDelivery(StepCounters):
         self._references = []
         self._gathered = []
         step = self.steps
-        self.steps += 1  # before a rank can ask for a state after this step
+        self.steps += 1
         if len(batches) < self.feed.pacing.parts:
             self.skipped += 1
             self.last_skip = "a rank's batch was lost"

@@ -311,7 +311,8 @@ class BaseRun(ABC):
             if self._may_train():
                 self.training.turn()  # the learners need not wait while batches are requested
                 self._feed()
-                self.training.turn()
+                if not self._at_step_limit():  # a turn can finish a step without any call
+                    self.training.turn()
             self.ingest.turn()
             self._stop.waiting = False
             self.meter.turn(waiting=self.training.between_steps())
@@ -362,10 +363,14 @@ class BaseRun(ABC):
         self._memory.turn()
         self._caches.turn()
 
+    def _at_step_limit(self) -> bool:
+        limit = self.config.limits.max_steps
+        return limit is not None and self.training.steps >= limit
+
     def _exhausted(self) -> bool:
         """Return whether the step limit or the end of the data is reached, and set the status."""
-        limit = self.config.limits.max_steps
-        if limit is not None and self.training.steps >= limit:
+        if self._at_step_limit():
+            limit = self.config.limits.max_steps
             self._set_outcome("stopped", f"limits.max_steps: {limit} reached")
             return True
         if not (self.ingest.over() and not self.ingest.ready and self.training.idle()):

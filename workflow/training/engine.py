@@ -93,8 +93,6 @@ class StepEngine(StepRecorder):
         if not self.learners.begin() or self._paused():
             return
         self._repeat_lost_steps()
-        if self.steps == self._config.limits.max_steps:  # the last step was skipped in this pass
-            return
         self.feed.redraw_lost()
         self._prefetch()
         steps = self.feed.peek(self._block_length(self.steps))
