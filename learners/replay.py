@@ -31,18 +31,16 @@ from learners.protocols import (
 from learners.replay_policies import Uniform
 from workflow import stored
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
-from workflow.protocols import Normaliser
+from workflow.protocols import BatchLoss, Normaliser
 from workflow.ragged import SHAPES, split
 from workflow.recipes import BatchRecipe, RawSamples
+from workflow.stored import LOST
 from workflow.types import Array, Batch, Key, Sample
 
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its samples
-LOST = "its frames were lost with their machine"
-
-BatchLoss = tuple[Sequence[Key], float]  # the samples of a batch, and its loss
 
 
 class Shard:

@@ -23,6 +23,7 @@ from workflow.types import (
     Frame,
     Gradient,
     Hosting,
+    Key,
     Missed,
     Sample,
     Series,
@@ -295,6 +296,9 @@ class Normaliser(Protocol):
 
 
 # ---------------------------------------------------------------- training
+
+
+BatchLoss = tuple[Sequence[Key], float]  # the samples of an earlier micro-batch, and its loss
 
 
 class ReplayShard(Protocol):

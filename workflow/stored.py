@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 
 LARGE_BYTES = 2**17  # below this, a reference costs more than a copy
+LOST = "its frames were lost with their machine"  # why a sample was not trained on
 BLOCK = 2**16  # float64 values that stay in the cache
 
 

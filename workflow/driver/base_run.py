@@ -34,7 +34,7 @@ from workflow.garbage import collection_paused, existing_objects_frozen
 from workflow.ingest import chain as chains
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
-from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.dispatcher import TURN_S, Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
     ActorHandle,
     Executor,
@@ -56,7 +56,6 @@ from workflow.utils.tracebacks import describe_error, user_lines
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.2  # longest wait for a result before timeouts are checked
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."

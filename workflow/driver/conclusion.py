@@ -13,11 +13,11 @@ from workflow.driver import summary
 from workflow.driver.checkpoints import ending
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.driver.context import RunContext
+from workflow.runtime.dispatcher import TURN_S
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.2  # longest wait for a result before timeouts are checked
 DRAIN_S = 60.0  # timeout for pending calls at the end of a run
 VALIDATION_PATIENCE = 10  # times learners.timeout_s, for the final validation
 SLOW_VALIDATION = "The final validation did not finish. Raise learners.timeout_s if it is slow."

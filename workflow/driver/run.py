@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.driver.base_run import TURN_S, BaseRun
+from workflow.driver.base_run import BaseRun
 from workflow.driver.checkpoints import catch_up, ending, resume
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.driver.checkpoints.divergence import find_divergence
@@ -20,7 +20,7 @@ from workflow.driver.scaling import Scaler
 from workflow.driver.training import build_trainer
 from workflow.errors import CheckpointError, ConfigError
 from workflow.process.signals import StopWaiting
-from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.dispatcher import TURN_S, DriverContext
 from workflow.runtime.executor import (
     ActorHandle,
     Executor,

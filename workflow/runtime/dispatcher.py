@@ -18,6 +18,7 @@ from workflow.state.ledger import Ledger
 
 log = logging.getLogger(__name__)
 
+TURN_S = 0.2  # the driver's longest wait for a result before timeouts are checked
 STARTUP_S = 600.0  # this much of an actor's start-up does not count against a call's timeout
 RESTART_WINDOW_S = 3600.0
 OWN_WORK_S = 1.0  # of the driver between two turns; a longer delay does not count for timeouts

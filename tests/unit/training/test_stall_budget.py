@@ -2,7 +2,7 @@
 
 import pytest
 
-from workflow.driver.run import TURN_S
+from workflow.runtime.dispatcher import TURN_S
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.stall_budget import StallBudget
 

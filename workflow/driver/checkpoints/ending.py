@@ -18,13 +18,13 @@ from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError
 from workflow.protocols import LAST_STEP
+from workflow.runtime.dispatcher import TURN_S
 from workflow.runtime.executor import InlineExecutor, RefList
 from workflow.types import Array
 from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.2
 SETTLE_S = 30.0  # for pending calls after an error
 LATE_S = 2.0  # for the other learners, once half of them have answered
 ATTEMPTS = 3  # to get weights that the majority confirms

@@ -28,7 +28,7 @@ from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.context import DataContext
 from workflow.errors import BillowError
 from workflow.recipes import BatchRecipe
-from workflow.runtime.dispatcher import STARTUP_S
+from workflow.runtime.dispatcher import STARTUP_S, TURN_S
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import encode_json
 from workflow.state.ledger import LedgerTable
@@ -38,7 +38,6 @@ from workflow.utils.tracebacks import describe_error
 log = logging.getLogger(__name__)
 
 STATE_TIMEOUT_S = 60.0  # least timeout for the state of a replay shard or reducer
-TURN_S = 0.2  # longest wait for a result while the final checkpoint is taken
 ATTEMPTS = 3  # at the final checkpoint
 LOADS_STATE = frozenset({"load_state", "load_stages"})  # methods of actors
 

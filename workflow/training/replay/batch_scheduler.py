@@ -17,7 +17,7 @@ from typing import Any
 from workflow import stored
 from workflow.errors import BillowError, PayloadLost
 from workflow.ingest.iteration import InFlightIteration
-from workflow.protocols import Normaliser
+from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
@@ -25,7 +25,7 @@ from workflow.state.ledger import BoxOutcome
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
 from workflow.training.replay.shard_requests import ShardRequests
-from workflow.training.replay.shard_server import BatchLoss, BatchManifest
+from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.types import Array, Batch, Key

@@ -9,14 +9,15 @@ from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError, PayloadLost
+from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs, RefItem, SharedArgument, object_exists
+from workflow.stored import LOST
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor
-from workflow.training.replay.shard_server import BatchLoss, BatchManifest, FillReport, ShardResult
+from workflow.training.replay.shard_server import BatchManifest, FillReport, ShardResult
 from workflow.training.replay.shard_work import Draw, Insertion, PreparedStep, ShardWork
 from workflow.types import Array, Sample
 
-LOST = "its frames were lost with their machine"
 EVICTED = "evicted from the replay buffer before it was drawn"
 
 

@@ -11,9 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow.errors import PayloadLost
+from workflow.protocols import BatchLoss
 from workflow.types import Array, Key, Sample
-
-BatchLoss = tuple[Sequence[Key], float]  # the samples of an earlier micro-batch, and its loss
 
 
 @dataclass

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from workflow.training.replay.shard_server import BatchLoss, BatchManifest, DrawOrder
+from workflow.protocols import BatchLoss
+from workflow.training.replay.shard_server import BatchManifest, DrawOrder
 from workflow.types import Array, Key
 
 
