@@ -140,6 +140,14 @@ class Domain:
         return [self.first[i] + k * self.shape[i] // count for k in range(count + 1)]
 
 
+class Span(NamedTuple):
+    """A box's edges along one axis, counted from the start of the domain, and the domain's size."""
+
+    low: int
+    high: int
+    size: int | None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Box:
     """One rank's chunk of one iteration, or one tile of `source.tiles`.
@@ -171,6 +179,16 @@ class Box:
     def axes(self) -> tuple[str, ...]:
         """The axis labels of `offset` and `extent`."""
         return self.domain.axes if self.domain else tuple("xyz"[: len(self.offset)])
+
+    @property
+    def spans(self) -> dict[str, Span]:
+        """The box's place by axis: in cells or, along a tiled axis without a grid, in tiles."""
+        spans = {axis: Span(index, index + 1, count) for axis, index, count in self.tile}
+        for i, axis in enumerate(self.axes):
+            low = self.offset[i] - (self.domain.first[i] if self.domain else 0)
+            size = self.domain.shape[i] if self.domain else None
+            spans[axis] = Span(low, low + self.extent[i], size)
+        return spans
 
     @property
     def bounds_m(self) -> dict[str, tuple[float, float]]:
