@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -10,7 +12,7 @@ from hypothesis import strategies as st
 from transforms.normalise import RunningNormaliser
 from workflow.errors import CheckpointError
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.types import Box, Sample
+from workflow.types import Box, Domain, Member, Sample
 
 
 def sample(iteration, box=0, stream="khi"):
@@ -56,10 +58,58 @@ def test_a_window_gives_the_same_samples_as_long_as_it_is_there():
         assert np.array_equal(first, again)
 
 
-def test_of_many_boxes_those_kept_are_spread_over_them():
-    held = windows([7], boxes=64, limit=4, keep=16)
-    kept = held.arrays({}, max_samples=1000)["khi/7"]["particles"][:, 0, 0]
-    assert np.round(100 * (kept - 7)).tolist() == [8, 24, 40, 56]
+def evaluated_boxes(held, max_samples):
+    values = [a["particles"][:, 0, 0] for a in held.arrays({}, max_samples=max_samples).values()]
+    return set(np.round(100 * (np.concatenate(values) % 1)).astype(int).tolist())
+
+
+def test_of_many_boxes_those_kept_are_spread_over_their_rows_and_columns():
+    kept = evaluated_boxes(windows([7], boxes=64, limit=4, keep=16), 1000)
+    assert len({box // 8 for box in kept}) == len({box % 8 for box in kept}) == 4
+
+
+@pytest.mark.parametrize("count", [9, 17, 33, 70])  # just after the windows were thinned
+@pytest.mark.parametrize(
+    ("boxes", "keep", "periodic"),
+    [(8, 16, 16), (2, 16, 16), (7, 16, 16), (8, 256, 16), (8, 64, 32), (32, 64, 64), (30, 999, 64)],
+)
+def test_validation_covers_all_boxes_however_long_the_run_gets(count, boxes, keep, periodic):
+    held = windows(range(count), boxes=boxes, limit=16, keep=keep)
+    assert evaluated_boxes(held, keep) == evaluated_boxes(held, periodic) == set(range(boxes))
+
+
+@pytest.mark.parametrize("outputs", [3, 10, 41])
+def test_one_member_covers_all_boxes_and_more_than_its_first_output(outputs):
+    held = HeldOutWindows(windows=4, keep=64, normaliser=None)
+    for step in range(outputs):
+        member = Member(index=3, step=step, held_out=True)
+        held.add([replace(sample(step, box), member=member) for box in range(8)])
+    assert evaluated_boxes(held, 64) == set(range(8))
+    assert len(held.samples()) <= 16
+    assert held.samples()[-1].iteration >= outputs // 2
+
+
+def test_a_resumed_run_evaluates_the_same_samples_in_the_same_places():
+    domain = Domain(axes=("x", "z"), first=(0, 0), shape=(16, 64), spacing_m=(1.0, 2.0))
+    whole, resumed = (HeldOutWindows(windows=4, keep=16, normaliser=None) for _ in range(2))
+    for iteration in range(20):
+        samples = [sample(iteration, box) for box in range(8)]
+        samples = [
+            replace(s, box=replace(s.box, domain=domain, tile=(("t", 0, 1),))) for s in samples
+        ]
+        whole.add(samples)
+        resumed.add(samples)
+        state, resumed = resumed.state(), HeldOutWindows(windows=4, keep=16, normaliser=None)
+        resumed.load_state(state)
+        np.testing.assert_equal(*(held.arrays({}, max_samples=4) for held in (whole, resumed)))
+    assert [vars(s.box) for s in resumed.samples()] == [vars(s.box) for s in whole.samples()]
+
+
+def test_windows_that_predate_rotation_keep_their_evaluated_samples():
+    state, held = windows(range(3)).state(), windows([])
+    del state["places"]
+    held.load_state(state)
+    assert evaluated_boxes(held, 8) == {1, 3}
 
 
 def test_an_iteration_of_which_nothing_is_left_is_no_window():
@@ -101,6 +151,7 @@ def test_no_windows_have_a_state_too():
     [
         lambda state: state.pop("about"),
         lambda state: state.pop("counts"),
+        lambda state: state.update({"places": state["places"][:-9]}),
         lambda state: state.pop("data/particles"),
         lambda state: state.update({"data/particles": state["data/particles"][:3]}),
         lambda state: state.update({"about": state["about"][:-9]}),

@@ -5,16 +5,20 @@ many windows, every other one is discarded and the admission rate is halved. Win
 spaced and the first is always kept. Their contents never change, so losses are comparable
 throughout a run.
 
-In an ensemble, a window is one held-out member. It fills while the member runs, and its outputs are
-thinned in the same way.
+If a window has no room for all boxes, successive windows take different ones; see `rotate`. Losses
+of one window can be compared between steps, but those of two windows may be of different boxes.
+
+In an ensemble, a window is one held-out member. It fills while the member runs. Its outputs are
+thinned in the same way, and also take turns over the boxes.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -27,18 +31,31 @@ from workflow.recipes import RawSamples
 from workflow.runtime.executor import Executor, object_exists
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.training.validation.scoring import PART, LossRequest, stack
-from workflow.types import Array, Box, Member, Sample
+from workflow.types import Array, Box, Domain, Member, Sample
 
 log = logging.getLogger(__name__)
 
 PART_BYTES = 2**26  # of the stored samples that a learner gathers at once
+GOLDEN = (math.sqrt(5) - 1) / 2
 
 
 @dataclass(frozen=True)
 class HeldOutWindow:
-    """The samples of one iteration or ensemble member, ordered by iteration and box."""
+    """The samples of one iteration or ensemble member, ordered by iteration and box.
+
+    Attributes:
+        samples: Those that are kept.
+        turn: With which `rotate` selects among them; None in checkpoints that predate rotation.
+    """
 
     samples: tuple[Sample, ...]
+    turn: int | None = None
+
+    def select(self, most: int) -> tuple[Sample, ...]:
+        """Return up to `most` samples, the same on every call."""
+        if self.turn is None:
+            return spread(self.samples, most)
+        return rotate(self.samples, most, self.turn)
 
     @property
     def name(self) -> str:
@@ -78,7 +95,7 @@ class HeldOutWindows:
         return len(self._windows)
 
     def add(self, samples: Sequence[Sample]) -> None:
-        """Add a held-out iteration, subsampling its boxes evenly if there are too many."""
+        """Add a held-out iteration, or the boxes whose turn it is if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
         self.by_reference |= any(stored.any_stored(sample.arrays) for sample in samples)
@@ -90,13 +107,21 @@ class HeldOutWindows:
             self._members = {i: n for i, n in self._members.items() if i in alive}
             self._members[member.index] = 1
         if self._offered % self._stride == 0:
-            ordered = sorted(samples, key=lambda s: s.key)
-            kept = spread(ordered, self._keep // self._limit)
-            self._windows.append(HeldOutWindow(tuple(_copy_sample(sample) for sample in kept)))
+            kept = self._kept_boxes(samples, self._offered)
+            # Counting the windows with these same boxes keeps the two rotations out of step.
+            period = 1 if member else _period(len(samples), len(kept))
+            self._windows.append(HeldOutWindow(kept, self._offered // period))
         self._offered += 1
         if len(self._windows) > self._limit:
             self._windows = self._windows[::2]
             self._stride *= 2
+
+    def _kept_boxes(self, samples: Sequence[Sample], turn: int) -> tuple[Sample, ...]:
+        """Copy the samples to keep of one output. A member's window needs room for several."""
+        room = self._keep // self._limit
+        most = room if samples[0].member is None else math.isqrt(room)
+        ordered = sorted(samples, key=lambda sample: sample.key)
+        return tuple(map(_copy_sample, rotate(ordered, most, turn)))
 
     def _extend(self, member: Member, samples: Sequence[Sample]) -> None:
         """Add an output to its member's window, if that is kept."""
@@ -104,16 +129,17 @@ class HeldOutWindows:
             first = window.samples[0].member
             if first is None or first.index != member.index:
                 continue
-            boxes = {sample.box.index for sample in window.samples}
-            new = sorted((s for s in samples if s.box.index in boxes), key=lambda s: s.key)
-            kept = [*window.samples, *map(_copy_sample, new if member.step > first.step else ())]
+            kept = list(window.samples)
+            if member.step > first.step:
+                kept += self._kept_boxes(samples, (window.turn or 0) + member.step - first.step)
             while True:
                 stride = self._members[member.index]
                 kept = [s for s in kept if s.member and (s.member.step - first.step) % stride == 0]
-                if len(kept) <= max(len(boxes), self._keep // self._limit):
+                is_one_output = kept[-1].iteration == kept[0].iteration
+                if is_one_output or len(kept) <= self._keep // self._limit:
                     break
                 self._members[member.index] *= 2
-            self._windows[i] = HeldOutWindow(tuple(kept))
+            self._windows[i] = replace(window, samples=tuple(kept))
 
     def samples(self) -> list[Sample]:
         """Return the samples of all windows, oldest window first."""
@@ -132,11 +158,12 @@ class HeldOutWindows:
             self._discard_lost()
 
     def _discard_lost(self) -> None:
-        left = (
-            tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
-            for window in self._windows
-        )
-        self._windows = [HeldOutWindow(samples) for samples in left if samples]
+        left = []
+        for window in self._windows:
+            intact = tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
+            if intact:
+                left.append(replace(window, samples=intact))
+        self._windows = left
 
     def arrays(
         self, moments: Mapping[str, Array], *, max_samples: int
@@ -154,7 +181,7 @@ class HeldOutWindows:
         per_window = max(1, max_samples // self._limit)
         parts = {}
         for window in self._windows:
-            samples = spread(window.samples, per_window)
+            samples = window.select(per_window)
             size = self._part_size(samples[0])
             is_whole = len(samples) <= size and not self.by_reference
             for first in range(0, len(samples), size):
@@ -182,16 +209,21 @@ class HeldOutWindows:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """Return the arrays "data/<name>" (samples, ...), "about" (JSON bytes) and "counts"."""
+        """Return "data/<name>" (samples, ...), "counts", and JSON bytes "about" and "places"."""
         samples = self.samples()
         names = list(samples[0].arrays) if samples else []
         sizes = [len(window.samples) for window in self._windows]
         about = json.dumps(
             [names, sizes, [_sample_metadata(sample) for sample in samples]]
         ).encode()
+        places = {
+            "turns": [window.turn for window in self._windows],
+            "boxes": [_place(sample.box) for sample in samples],
+        }
         return {
             **{f"data/{name}": array for name, array in self._raw(samples).items()},
             "about": np.frombuffer(about, dtype=np.uint8),
+            "places": np.frombuffer(json.dumps(places).encode(), dtype=np.uint8),
             **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
             "counts": np.array([self._stride, self._offered], dtype=np.int64),
         }
@@ -206,16 +238,22 @@ class HeldOutWindows:
             stacked = ({name: array[i] for name, array in data.items()} for i in range(len(about)))
             arrays = split(data) if is_ragged(data) else stacked
             samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
+            turns = [None] * len(sizes)
+            if "places" in state:
+                places = json.loads(np.asarray(state["places"]).tobytes())
+                turns = places["turns"]
+                samples = [_placed(*pair) for pair in zip(samples, places["boxes"], strict=True)]
+            ends = np.cumsum(sizes, dtype=int)
+            windows = [
+                HeldOutWindow(tuple(samples[end - size : end]), turn)
+                for size, end, turn in zip(sizes, ends, turns, strict=True)
+            ]
         except (KeyError, ValueError, TypeError, IndexError) as e:
             raise CheckpointError(
                 "The validation windows are corrupt: 'counts', 'about' and 'data' are missing or "
                 f"inconsistent (found {sorted(state)}; {e!r}). Use an earlier checkpoint."
             ) from e
-        ends = np.cumsum(sizes, dtype=int)
-        self._windows = [
-            HeldOutWindow(tuple(samples[end - size : end]))
-            for size, end in zip(sizes, ends, strict=True)
-        ]
+        self._windows = windows
         self._stride = stride
         self._offered = offered
         self.by_reference = stored.any_stored(data)
@@ -225,6 +263,31 @@ class HeldOutWindows:
             log.warning(
                 "%d of %d validation samples are missing or damaged.", missing, len(samples)
             )
+
+
+def rotate(samples: Sequence[Sample], most: int, turn: int) -> tuple[Sample, ...]:
+    """Select up to `most` samples in their order, such that successive turns cover all of them.
+
+    The selection advances in steps of the golden ratio, so it does not fall on one row or column of
+    a grid of boxes.
+    """
+    count = len(samples)
+    if count <= most:
+        return tuple(samples)
+    step = round(GOLDEN * count)
+    while math.gcd(step, count) > 1:
+        step += 1
+    first = turn % _period(count, most) * most
+    chosen = sorted((count // 2 + i * step) % count for i in range(first, first + most))
+    return tuple(samples[i] for i in chosen)
+
+
+def _period(count: int, most: int) -> int:
+    """Return the turns after which `rotate` repeats.
+
+    The number is odd, so that every second, fourth or eighth turn also covers all samples.
+    """
+    return math.ceil(count / most) | 1
 
 
 def spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
@@ -246,6 +309,18 @@ def _sample_metadata(sample: Sample) -> list[Any]:
     where = [box.index, box.offset, box.extent, box.host, box.particles]
     member = [sample.member.index, sample.member.step] if sample.member else []
     return [sample.stream, sample.iteration, sample.time_s, where, *member]
+
+
+def _place(box: Box) -> list[Any]:
+    """Return what locates a box in its simulation, as JSON-compatible values."""
+    return [box.domain and asdict(box.domain), box.tile]
+
+
+def _placed(sample: Sample, place: Sequence[Any]) -> Sample:
+    """Give a sample's box the result of `_place`."""
+    fields, tile = place
+    domain = fields and Domain(**{name: tuple(fields[name]) for name in fields})
+    return replace(sample, box=replace(sample.box, domain=domain, tile=tuple(map(tuple, tile))))
 
 
 def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:

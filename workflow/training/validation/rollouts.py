@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from workflow.recipes import Deferred
-from workflow.training.validation.held_out import spread
+from workflow.training.validation.held_out import rotate
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array, Sample
 from workflow.windows.rollout import Rollout
@@ -63,12 +63,12 @@ class RolloutRequest(Deferred):
 def make_rollout(
     samples: Sequence[Sample], normalisation: Normalisation, history: int
 ) -> RolloutRequest | None:
-    """Return a request for evenly spaced samples, or None if they have only one step."""
+    """Return a request for a few of the samples, or None if they have only one step."""
     if count_steps(samples[0].arrays, history) == 1:
         return None
     sample_bytes = sum(array.nbytes for array in samples[0].arrays.values())
     count = max(1, min(MAX_SAMPLES, MAX_BYTES // sample_bytes))
-    chosen = [sample.arrays for sample in spread(samples, count)]
+    chosen = [sample.arrays for sample in rotate(samples, count, 0)]
     return RolloutRequest(chosen, normalisation, history)
 
 
