@@ -50,6 +50,10 @@ class Mirror:
                 f"{dict(self.swap)}."
             )
 
+    @property
+    def reflected_columns(self) -> tuple[int, ...]:
+        return (*self.columns, *self.positions)
+
     def needs(self) -> tuple[str, ...]:
         return ()
 

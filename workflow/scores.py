@@ -15,6 +15,7 @@ EVALUATION_SAMPLES = 32  # that a learner evaluates at once, which bounds its me
 LEVELS = 1024  # of a quantile function
 BOX_MEAN = "box mean"  # names of the baselines that `gaussian_quantiles` computes
 ONE_GAUSSIAN = "one Gaussian"
+MIXED = 0.01  # a box with a larger `counter_fraction` contains both flows
 
 
 def quantiles(values: Array) -> Array:
@@ -46,6 +47,25 @@ def crps_floor(distance: float, *, halves: bool) -> float:
         halves: They were halves of one cloud, which are sqrt(2) further apart than whole ones.
     """
     return distance / 2 / (math.sqrt(2) if halves else 1)
+
+
+def counter_fraction(flow: Array) -> Array:
+    """Return the share (...) of the momenta u_x (..., n) that oppose the majority: 0 to 0.5."""
+    return np.asarray(np.minimum((flow > 0).mean(axis=-1), (flow < 0).mean(axis=-1)))
+
+
+def vortex_score(clouds: Array) -> float:
+    """Return (1 - |mean u_x| / rms u_x) / 2, averaged over clouds (..., points, features).
+
+    For two cold, opposite beams this is their `counter_fraction`. Unlike that count, it also rises
+    while a young vortex only broadens the beam. It is NaN if a u_x, column 0, is not finite.
+    """
+    flow = clouds[..., 0].astype(np.float64)
+    if not np.isfinite(flow).all():
+        return math.nan
+    rms = np.sqrt(np.square(flow).mean(axis=-1))
+    ordered = np.divide(np.abs(flow.mean(axis=-1)), rms, out=np.ones_like(rms), where=rms > 0)
+    return max(0.0, float(np.mean(1 - ordered)) / 2)
 
 
 def split_cloud(cloud: Array, rng: np.random.Generator) -> tuple[Array, Array]:

@@ -15,10 +15,12 @@ from learners.evaluation import metrics
 from learners.evaluation.baselines import (
     MomentBaseline,
     NearestSampleBaseline,
+    RegionMeanBaseline,
     RidgeBaseline,
     TrainingSet,
     baselines,
 )
+from learners.evaluation.inversion import inversion_scores
 from learners.evaluation.predictors import (
     AutoencoderPredictor,
     ModelPredictor,
@@ -27,11 +29,11 @@ from learners.evaluation.predictors import (
     ResamplingPredictor,
     Scaler,
 )
-from learners.evaluation.regions import region_sort_key, regions
-from learners.evaluation.results import COLUMNS, BoxResult, Row
+from learners.evaluation.regions import UNKNOWN, region_sort_key, regions
+from learners.evaluation.results import COLUMNS, INVERSION_COLUMNS, BoxResult, Row
 from workflow.model_abilities import Draws, Encodes, ModelAttributes, Reconstructs, supports
 from workflow.protocols import Normaliser
-from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict
+from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample
 
 WINDOWS = 5  # number of simulation-time windows
@@ -51,7 +53,21 @@ There is only one draw of each box, so these three and the sampling floor use it
 raises the floor by a factor of about 1.4. Validation samples lie between training outputs of the
 same boxes, so errors and coverage may be worse on another simulation; check that with --on.
 """
+INVERSION = """\
+counter-streaming error: mean absolute error, in percentage points, of a draw's share of electrons
+that oppose its majority, in the {mixed} boxes where the true share is above 1%; then that of each
+box's mean over its draws. vortex AUC: how often a vortex box has a higher vortex score than a bulk
+box. It needs boxes of both regions, and the box's own electrons show what is attainable.
+"""
+UNPLACED = """\
+The region of {count} of {total} boxes is unknown: {why}.
+"""
+NO_NEIGHBOURS = (
+    "the data shows no shear flow in u_x around them, or their neighbours are not among the samples"
+)
+REFLECTED = "the validation samples are augmented, which may reverse u_x. Pass data with --on"
 PER_QUANTITY = [f"{score} {name}" for score in ("crps", "covered") for name in metrics.QUANTITIES]
+PER_BOX = ["crps_y", "crps_z", "counter_error", "counter_error_of_mean", "vortex_score"]
 
 
 def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
@@ -59,7 +75,11 @@ def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
 
     A prediction that is not finite has an infinite error.
     """
-    found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY, "crps_y", "crps_z"], float("nan"))
+    found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY, *PER_BOX], float("nan"))
+    if guess.clouds is not None:
+        errors = metrics.counter_errors(guess.clouds, sample.arrays[cloud])
+        found["counter_error"], found["counter_error_of_mean"] = errors
+        found["vortex_score"] = vortex_score(guess.clouds)
     if guess.clouds is not None and not np.isfinite(guess.clouds).all():
         found |= {n: math.inf for n in found if n.startswith(("chamfer", "w1", "w2", "crps"))}
         found |= {n: 0.0 for n in found if n.startswith(("direction", "covered"))}
@@ -160,13 +180,13 @@ def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
         yield who, [row for row in rows if row["of"] == who]
 
 
-def markdown(rows: Sequence[Row]) -> str:
-    """Format rows as a Markdown table, omitting metrics without values."""
-    there = [n for n in COLUMNS if not all(np.isnan(row.get(n, np.nan)) for row in rows)]
-    plain = [name for name in rows[0] if name not in COLUMNS]
-    cells = [[*plain, *(COLUMNS[n][0] for n in there)]]
+def markdown(rows: Sequence[Row], columns: Mapping[str, tuple[str, str]] = COLUMNS) -> str:
+    """Format rows as a Markdown table, omitting the metrics in `columns` that have no values."""
+    there = [n for n in columns if not all(np.isnan(row.get(n, np.nan)) for row in rows)]
+    plain = [name for name in rows[0] if name not in columns]
+    cells = [[*plain, *(columns[n][0] for n in there)]]
     for row in rows:
-        numbers = ["" if np.isnan(row[n]) else COLUMNS[n][1].format(row[n]) for n in there]
+        numbers = ["" if np.isnan(row[n]) else columns[n][1].format(row[n]) for n in there]
         cells.append([*(str(row[name]) for name in plain), *numbers])
     wide = [max(len(line[i]) for line in cells) for i in range(len(cells[0]))]
     lines = [
@@ -211,7 +231,7 @@ class Evaluation:
             box is split in two.
         training: Training samples for the baselines that are fitted.
         replayed: Used if `training` is empty: training samples whose boxes' places are unknown.
-        mirrored: The samples are augmented, so their flow does not identify regions.
+        mirrored: The samples may be reflected in u_x, so their flow does not identify regions.
 
     Raises:
         ConfigError: The model does not support evaluation.
@@ -236,14 +256,11 @@ class Evaluation:
         self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
         self._samples, self._draws = samples, draws
         self._cloud, spectra = self._trained.cloud, self._trained.spectra
-        self.regions = regions(samples, self._cloud)
-        if mirrored:
-            self.regions = dict.fromkeys(self.regions, ALL)
+        self._mirrored = mirrored
+        self.regions = self._regions_of(samples)
         self._predictors: list[Predictor] = [self._trained]
         if training:
-            known = regions(training, self._cloud)
-            if mirrored:
-                known = dict.fromkeys(known, ALL)
+            known = self._regions_of(training)
             self._predictors += baselines(
                 training, known, scale, cloud=self._cloud, spectra=spectra, seed=seed
             )
@@ -259,6 +276,11 @@ class Evaluation:
         self._informed.append(ResamplingPredictor(again, self._cloud))
         self.rows: list[Row] = []
         self.seen: list[BoxResult] = []
+
+    def _regions_of(self, samples: Sequence[Sample]) -> dict[Key, str]:
+        if self._mirrored:
+            return {sample.key: UNKNOWN for sample in samples}
+        return regions(samples, self._cloud)
 
     def go(self, on_box: Callable[[int], None]) -> None:
         """Evaluate all samples, calling `on_box` with the number completed after each."""
@@ -308,28 +330,45 @@ class Evaluation:
             found.append(f"Predictions that are not finite: {failed}. See boxes.csv.")
         return found
 
+    def inversion(self) -> list[Row]:
+        """Return the `InversionScores` of the model and its baselines, if it infers clouds."""
+        if not supports(self._trained.model, Draws):
+            return []
+        names = [p.name for p in self._predictors if p.name != RegionMeanBaseline.name]
+        return [
+            {"of": name, **dataclasses.asdict(inversion_scores(self.rows, name))}
+            for name in [*names, ResamplingPredictor.name]
+        ]
+
     def text(self) -> str:
         """Return the tables, a description of their columns and the verdicts as Markdown."""
         legend = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
         parts = ["By region:", markdown(by_region(self.rows))]
         parts += ["By simulation time:", markdown(by_time(self.rows))]
-        if supports(self._trained.model, Draws):
+        legend += HALVED * self._halved
+        if inversion := self.inversion():
             names = {predictor.name for predictor in self._predictors}
             if table := by_quantity([row for row in self.rows if row["of"] in names]):
                 parts += ["By quantity:", markdown(table)]
-        return (
-            "\n\n".join([*parts, (legend + HALVED * self._halved).strip(), *self.verdicts()]) + "\n"
-        )
+            shown = [{n: scores[n] for n in ("of", *INVERSION_COLUMNS)} for scores in inversion]
+            parts += ["Inversion:", markdown(shown, INVERSION_COLUMNS)]
+            legend += INVERSION.format(mixed=inversion[0]["mixed_boxes"])
+        if unknown := list(self.regions.values()).count(UNKNOWN):
+            why = REFLECTED if self._mirrored else NO_NEIGHBOURS
+            legend += UNPLACED.format(count=unknown, total=len(self.regions), why=why)
+        return "\n\n".join([*parts, legend.strip(), *self.verdicts()]) + "\n"
 
     def write(self, folder: Path) -> None:
-        """Write evaluation.md, boxes.csv, regions.csv and times.csv."""
+        """Write evaluation.md, boxes.csv, regions.csv, times.csv and, if any, inversion.csv."""
         (folder / "evaluation.md").write_text(self.text())
         for name, rows in (
             ("boxes", self.rows),
             ("regions", by_region(self.rows)),
             ("times", by_time(self.rows)),
+            ("inversion", self.inversion()),
         ):
-            write_csv(folder / f"{name}.csv", rows)
+            if rows:
+                write_csv(folder / f"{name}.csv", rows)
 
     def draw(self, folder: Path, title: str) -> None:
         """Plot clouds.png, errors.png and, given latents, latents.png. Requires matplotlib."""

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from learners.components.distances import Chamfer, shared_quantiles
-from workflow.scores import crps
+from workflow.scores import MIXED, counter_fraction, crps
 from workflow.types import Array
 
 CENTRAL = 0.8  # probability mass of the central interval used for coverage and width
@@ -51,6 +51,33 @@ def direction_accuracy(clouds: Array, truth: Array) -> float:
     if abs(along.mean()) < STILL * np.sqrt(np.square(along).mean()):
         return float("nan")
     return float(np.mean(np.sign(clouds[..., 0].mean(axis=1)) == np.sign(along.mean())))
+
+
+def counter_errors(clouds: Array, truth: Array) -> tuple[float, float]:
+    """Return the absolute error of the counter-streaming fraction: per draw, and of their mean.
+
+    Both are NaN unless the true fraction is above 1 %, and else infinite if a draw is not finite.
+    Each cloud's fraction refers to its own majority, so a wrong direction is no error here.
+    """
+    true = float(counter_fraction(truth[:, 0]))
+    if true <= MIXED:
+        return float("nan"), float("nan")
+    if not np.isfinite(clouds).all():
+        return float("inf"), float("inf")
+    errors = counter_fraction(clouds[..., 0]) - true
+    return float(np.abs(errors).mean()), float(abs(errors.mean()))
+
+
+def auc(positive: Array, negative: Array) -> float:
+    """Return the area under the ROC curve of two classes' scores, or NaN if one has none.
+
+    This is the share of pairs in which the positive is higher. A tie counts half, and NaN as wrong.
+    """
+    if not len(positive) or not len(negative):
+        return float("nan")
+    higher, lower = (np.sort(scores[~np.isnan(scores)]) for scores in (positive, negative))
+    below = np.searchsorted(lower, higher, "left") + np.searchsorted(lower, higher, "right")
+    return float(below.sum() / (2 * len(positive) * len(negative)))
 
 
 # ---------------------------------------------------------------- posterior calibration

@@ -20,6 +20,14 @@ COLUMNS = {  # metric -> (heading, format); squared errors are shown as RMS
     "covered": ("covered", "{:.0%}"),
     "width": ("width", "{:.4f}"),
 }
+INVERSION_COLUMNS = {  # the same for the fields of `InversionScores`
+    "direction": COLUMNS["direction"],
+    "counter_error": ("counter-streaming error", "{:.1%}"),
+    "counter_error_of_mean": ("of the mean draw", "{:.1%}"),
+    "crps_x": COLUMNS["crps_x"],
+    "covered_x": ("covered u_x", "{:.0%}"),
+    "vortex_auc": ("vortex AUC", "{:.3f}"),
+}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 from workflow import plugins, ragged, streams
 from workflow.config.loader import Config, read_config
@@ -32,7 +33,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
 )
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.transform_abilities import augments
+from workflow.transform_abilities import augments, supports
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
@@ -41,6 +42,12 @@ from workflow.utils.progress import Progress
 EVALUATION = "learners.evaluation.evaluator:Evaluation"
 TEST = "test"  # prefix of the stream names of --on
 TRAINING = "training"  # and of --trained-on
+
+
+class ReflectsColumns(Transform, Protocol):
+    @property
+    def reflected_columns(self) -> Sequence[int]:
+        """The only columns of a cloud whose sign this augmentation changes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +70,15 @@ class TrainedRun:
     def chain(self) -> tuple[Transform, ...]:
         """The transforms, without data augmentation."""
         return tuple(stage for stage in self.stages if not augments(stage))
+
+    @property
+    def may_reverse_flow(self) -> bool:
+        """Whether data augmentation may change the sign of u_x, a cloud's first column."""
+        return any(
+            not supports(stage, ReflectsColumns) or 0 in stage.reflected_columns
+            for stage in self.stages
+            if augments(stage)
+        )
 
 
 def find_trained_run(path: Path) -> TrainedRun:
@@ -276,7 +292,7 @@ def evaluate(
             again=again,
             training=training,
             replayed=() if training else replay_samples(trained.checkpoint),
-            mirrored=not data and len(trained.chain) < len(trained.stages),
+            mirrored=not data and trained.may_reverse_flow,
         )
         evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
     screen.print(evaluation.text())

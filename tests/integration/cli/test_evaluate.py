@@ -8,6 +8,7 @@ import yaml
 
 import billow
 from learners.evaluation.regions import regions
+from tests.unit.learners.test_regions import SHORT
 from workflow import plugins, streams
 from workflow.cli.app import main
 from workflow.config.loader import read_config
@@ -89,6 +90,7 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     assert main(["evaluate", str(run.folder), "--plain"]) == 0
     said = capsys.readouterr().out
     assert all(text in said for text in ("By quantity", "linear model", "sampling floor"))
+    assert "| vortex layer 2" in said  # a reflection in z leaves the flow as it is
 
     assert main(["export", str(run.folder), "--out", str(run.folder / "m.safetensors")]) == 0
     model = billow.load_model(run.folder / "m.safetensors")
@@ -99,17 +101,17 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     assert model.predict({"particles": clouds})["ahead"].shape == (len(clouds), 8)
 
 
-def test_regions_are_found_in_what_picongpu_wrote():
-    """Two boxes; every one has a shear plane in it."""
+@pytest.mark.parametrize(
+    ("tiles", "expected"), [({}, "??"), ({"y": 8}, "+11--22+"), ({"y": 6}, "+1--2+")]
+)
+def test_regions_are_found_in_what_picongpu_wrote(tiles, expected):
+    """Its own two boxes each contain both flows, as those of a two-stream instability would."""
     config = read_config(ROOT / "configs" / "picongpu-recording.yaml")
+    config = config.model_copy(update={"source": config.source.model_copy(update={"tiles": tiles})})
     trained = TrainedRun(checkpoint=ROOT, config=config)
     samples = make_samples([GROWTH], trained, Progress(plain=True), seeds=[1])[0]
     found = regions(samples, "particles")
-    assert {s.box.offset[1]: found[s.key] for s in samples} == {
-        0: "vortex layer 1",
-        24: "vortex layer 2",
-    }
-    assert len(found) == 2 * 26
+    assert "".join(SHORT[found[sample.key]] for sample in samples) == 26 * expected
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from scipy.stats import mannwhitneyu
 
 from learners.autoencoder import PointCloudVAE
 from learners.evaluation import metrics
@@ -12,12 +13,13 @@ from learners.evaluation.baselines import (
     RidgeBaseline,
     TrainingSet,
 )
-from learners.evaluation.evaluator import Evaluation, by_region, by_time, markdown
-from learners.evaluation.predictors import ModelPredictor, Scaler
-from learners.evaluation.regions import regions
+from learners.evaluation.evaluator import Evaluation, by_region, by_time, compute_errors, markdown
+from learners.evaluation.inversion import inversion_scores
+from learners.evaluation.predictors import ModelPredictor, Prediction, Scaler
 from learners.inversion import SpectrumInversion
 from learners.state.snapshots import copy_weights
 from workflow.errors import ConfigError
+from workflow.scores import vortex_score
 from workflow.types import Box, Sample
 
 ROWS = 8
@@ -78,6 +80,46 @@ def test_direction_counts_every_draw_and_no_box_at_rest():
     )
 
 
+def beams(counter, speed=0.2):
+    """100 electrons in two cold beams, `counter` of them against the flow."""
+    cloud = np.zeros((100, 3))
+    cloud[:, 0] = np.where(np.arange(100) < counter, -speed, speed)
+    return cloud
+
+
+def test_the_vortex_score_is_the_counter_streaming_fraction_and_sees_broadening():
+    assert vortex_score(np.stack([beams(10), beams(30, -0.5)])) == pytest.approx(0.2)
+    assert 0 < vortex_score(cloud_at(0.2)) < vortex_score(cloud_at(0.2, spread=0.003)) < 0.001
+    assert vortex_score(np.zeros((5, 3))) == 0
+
+
+def test_auc_is_the_mann_whitney_statistic_and_nan_is_wrong():
+    rng = np.random.default_rng(0)
+    high, low = rng.integers(2, 9, 30).astype(float), rng.integers(0, 6, 20).astype(float)
+    assert metrics.auc(high, low) == pytest.approx(mannwhitneyu(high, low).statistic / 600)
+    assert metrics.auc(np.array([1.0, np.nan]), np.array([0.0, np.nan])) == 0.25
+    assert np.isnan(metrics.auc(high, low[:0]))
+
+
+def test_inversion_scores_show_errors_that_pooled_draws_would_hide():
+    boxes = [  # region, truth, draws
+        ("vortex layer 1", beams(10), [beams(0), beams(20)]),  # pooled, these are exact
+        ("vortex layer 2", beams(4, -0.2), [beams(6, -0.2), beams(6)]),
+        ("bulk, to +x", beams(1), [beams(8), beams(8)]),
+        ("unknown", beams(0), [beams(40), beams(40)]),
+    ]
+    results = [
+        {"of": "model", "region": region}
+        | compute_errors(Prediction(clouds=np.stack(draws)), sample(truth), "particles")
+        for region, truth, draws in boxes
+    ]
+    scores = inversion_scores(results)
+    assert (scores.direction, scores.mixed_boxes, scores.vortex_auc) == (7 / 8, 2, 0.5)
+    assert (scores.counter_error, scores.counter_error_of_mean) == pytest.approx((0.06, 0.01))
+    with pytest.raises(ValueError, match="only of"):
+        inversion_scores(results, "ridge")
+
+
 # ---------------------------------------------------------------- the posterior
 
 
@@ -102,35 +144,11 @@ def test_a_posterior_that_is_too_sure_does_not_cover():
     assert np.isnan(metrics.coverage(sure[:1], truth))
 
 
-# ---------------------------------------------------------------- regions
+# ---------------------------------------------------------------- baselines
 
 
 def flow(speeds, seed=0):
     return [sample(cloud_at(v, seed=seed + i), row=i) for i, v in enumerate(speeds)]
-
-
-@pytest.mark.parametrize(
-    ("speeds", "names"),
-    [
-        ((2, 2, -2, -2, -2, -2, 2, 2), "+11--22+"),
-        ((2, -2, -2, 2), "1122"),
-        ((2, 0, -2, 0), "+1-2"),  # planes inside of boxes
-        ((0, 0), "12"),
-        ((2, 2, -2, -2), "2112"),  # the second plane is at the border
-    ],
-)
-def test_vortex_layers_are_where_the_flow_turns(speeds, names):
-    wide = [0.1 * v for v in speeds]
-    samples = [
-        sample(np.concatenate([cloud_at(v or 0.2, seed=i), cloud_at(v or -0.2, seed=i)]), row=i)
-        for i, v in enumerate(wide)
-    ]
-    found = regions(samples, "particles")
-    short = {"bulk, to +x": "+", "bulk, to -x": "-", "vortex layer 1": "1", "vortex layer 2": "2"}
-    assert "".join(short[found[s.key]] for s in samples) == names
-
-
-# ---------------------------------------------------------------- baselines
 
 
 def training(rows=60, seed=0):
@@ -205,6 +223,8 @@ def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
     times = by_time(found.rows)
     assert [row["iterations"] for row in times[::8]] == [f"{i} to {i}" for i in range(5)]
     assert "| nearest training sample" in markdown(times)
+    crps = {scores["of"]: scores["crps_x"] for scores in found.inversion()}
+    assert crps["linear model"] < crps["nearest training sample"] < 0.1 < crps["model"]
 
 
 def test_an_autoencoder_alone_is_judged_by_what_it_decodes():
