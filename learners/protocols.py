@@ -140,7 +140,10 @@ class EvaluableModel(Protocol):
     def predict(
         self, network: torch.nn.Module, arrays: Mapping[str, Tensor]
     ) -> Mapping[str, Tensor]:
-        """Predict the other arrays (samples, ...), by name, from the clouds alone."""
+        """Predict the other arrays (samples, ...), by name, from the clouds alone.
+
+        If the model has `inputs` that do not name its `cloud`, predict the clouds from those.
+        """
         ...
 
     def draw(

@@ -112,6 +112,14 @@ class ModelAttributes:
         return None if names is None else tuple(names)
 
 
+def predicts_cloud(model: object) -> bool:
+    """Return whether a model's `predict` infers its `cloud` from other `inputs`."""
+    attributes = ModelAttributes(model)
+    if not supports(model, Predicts) or attributes.declared_cloud is None:
+        return False
+    return attributes.inputs is not None and attributes.cloud not in attributes.inputs
+
+
 # ---------------------------------------------------------------- what prepares a model's arrays
 
 

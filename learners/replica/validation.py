@@ -18,7 +18,14 @@ from learners.replica.model_replica import ModelReplica
 from learners.state.buffers import Buffers
 from learners.state.snapshots import with_weights
 from workflow import ragged
-from workflow.model_abilities import Draws, ModelAttributes, Predicts, Reconstructs, supports
+from workflow.model_abilities import (
+    Draws,
+    ModelAttributes,
+    Predicts,
+    Reconstructs,
+    predicts_cloud,
+    supports,
+)
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
@@ -131,6 +138,9 @@ class ValidatingReplica(ModelReplica):
                 blind = without_cloud(tensors, cloud)
                 clouds = model.draw(self._network, blind, clouds=1, generator=generator)[:, 0]
                 way = "from radiation alone"
+            elif supports(model, Predicts) and predicts_cloud(model):
+                clouds = model.predict(self._network, without_cloud(tensors, cloud))[cloud]
+                way = "from its inputs alone"
             elif supports(model, Reconstructs):
                 clouds = model.reconstruct(self._network, tensors)
                 way = "from latents"
