@@ -75,6 +75,18 @@ class CloudFromHistory:
         distance = self.distance(network(arrays[self.history]), arrays[self.array]).mean()
         return {"total": distance, "distance": distance}
 
+    @property
+    def cloud(self) -> str:
+        return self.array
+
+    @property
+    def inputs(self) -> tuple[str, ...]:
+        return (self.history,)
+
+    def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Predict the normalised clouds (batch, points, features) from the histories alone."""
+        return {self.array: network(arrays[self.history])}
+
 
 class HistoryNetwork(nn.Module):
     """A per-step embedding, a Legendre memory and a cloud decoder."""

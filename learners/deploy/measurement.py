@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from learners.components.distances import Sliced
-from learners.deploy.methods import NOISE, Output, call_methods, declared_methods
+from learners.deploy.methods import NOISE, Output, call_methods
 from learners.networks import infer
 from learners.surrogate import Surrogate
 from workflow.model_abilities import Draws, ModelAttributes, supports
@@ -92,8 +92,7 @@ def _errors(
         if name not in batch:
             continue
         true = surrogate.normalised(name, batch[name])
-        cloud = name == ModelAttributes(surrogate.model).cloud
-        unordered = cloud or method not in declared_methods(surrogate.model)
+        unordered = name == ModelAttributes(surrogate.model).cloud
         if unordered and found.ndim == 3 and found.shape[2:] == true.shape[2:]:
             distance = Sliced()(torch.tensor(found).float(), torch.tensor(true).float())
             errors[f"{ERROR}, {name} (W1)"] = float(distance.mean())

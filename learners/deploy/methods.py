@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from learners.networks import infer
-from learners.temporal import CloudFromHistory
 from workflow.errors import ConfigError
 from workflow.model_abilities import (
     Draws,
@@ -38,15 +37,9 @@ def declared_methods(model: object) -> list[str]:
     return [method for method, protocol in _PROTOCOLS.items() if supports(model, protocol)]
 
 
-def offered(model: Any) -> list[str]:
-    """Return the inference methods that an export of a model can have."""
-    found = declared_methods(model)
-    return found or (["predict"] if isinstance(model, CloudFromHistory) else [])
-
-
 def choose_methods(model: Any, method: str | None) -> list[str]:
     """Return the given method or, by default, all that need no noise, or else `draw`."""
-    there = offered(model)
+    there = declared_methods(model)
     if method and method not in there:
         raise ConfigError(
             f"--method {method}: {type(model).__name__} has {', '.join(there) or 'no methods'}."
@@ -59,15 +52,13 @@ def call_methods(
 ) -> dict[Output, Tensor]:
     """Return the normalised results (samples, ...). `draw` gives one cloud per sample."""
     cloud = ModelAttributes(model).cloud
-    results = {}
+    results: dict[Output, Tensor] = {}
     for method in methods:
         # Copy, because a network may change its input in place.
         arrays = {name: tensor.clone() for name, tensor in tensors.items() if name != NOISE}
         if NOISE in model.needs() and NOISE in tensors:
             arrays[NOISE] = tensors[NOISE].clone()
-        if method == "predict" and not supports(model, Predicts):  # CloudFromHistory
-            results[method, model.array] = network(arrays[model.history])
-        elif method == "predict":
+        if method == "predict":
             results |= {(method, n): t for n, t in model.predict(network, arrays).items()}
         elif method == "draw":
             with _GivenNoise(None if NOISE in arrays else tensors.get(NOISE)):

@@ -21,7 +21,6 @@ from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find
 from learners.inference.fill_values import without_fills
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
-from learners.temporal import CloudFromHistory
 from workflow import plugins, stored
 from workflow.errors import CheckpointError, DataError
 from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes
@@ -61,9 +60,7 @@ class Predictor:
             _ = self._surrogate.normaliser
         refuse_collating(self._model, "billow infer")
         self._methods: list[Callable[[Arrays, int], Arrays]] = []
-        if isinstance(self._model, CloudFromHistory):
-            self._cloud, self._methods = self._model.array, [self._from_history]
-        elif "predict" in available:
+        if "predict" in available:
             self._methods = [self._predict]
         if "draw" in available:
             self._methods.append(self._draw)
@@ -227,13 +224,6 @@ class Predictor:
 
     def _draw(self, batch: Arrays, seed: int) -> Arrays:
         return {self._cloud: self._surrogate.draw(batch, clouds=self._draws, seed=seed)}
-
-    @torch.no_grad()
-    def _from_history(self, batch: Arrays, seed: int) -> Arrays:
-        if self._model.history not in batch:
-            return {}
-        history = self._surrogate.tensors(batch)[self._model.history]
-        return {self._cloud: self._surrogate.array(self._cloud, self._surrogate.network(history))}
 
     def _as_batch(self, arrays: Arrays) -> dict[str, Array]:
         return {name: np.asarray(a)[None] for name, a in arrays.items() if name in self._needs}

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from learners.deploy.encodings import Encoded, Encoding
-from learners.deploy.methods import call_methods, offered
+from learners.deploy.methods import call_methods, declared_methods
 from learners.networks import infer, seeded_rng
 from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate, assemble
@@ -224,7 +224,9 @@ def _record(
     def note(made: list[Call], _: nn.Module, args: Any, kwargs: Any) -> None:
         made.append(_copy((args, kwargs)))
 
-    run: Callable[..., Any] = partial(call_methods, model) if offered(model) else model.losses
+    run: Callable[..., Any] = (
+        partial(call_methods, model) if declared_methods(model) else model.losses
+    )
     with ExitStack() as stack, seeded_rng(0, torch.device("cpu")):
         for path, made in calls.items():
             register = network.get_submodule(path).register_forward_pre_hook
@@ -234,7 +236,7 @@ def _record(
         stack.callback(attention.set_fastpath_enabled, attention.get_fastpath_enabled())
         attention.set_fastpath_enabled(False)
         for batch in batches:
-            infer(partial(run, network, surrogate.tensors(batch), offered(model) or None))
+            infer(partial(run, network, surrogate.tensors(batch), declared_methods(model) or None))
     return calls
 
 

@@ -18,6 +18,7 @@ from workflow.types import Array, Key, Sample
 LEVELS = 32  # quantiles of each column of a cloud
 GAUSSIAN_POINTS = 256
 STIFF = 1e-2  # ridge penalty, relative to the mean input variance
+MIN_VARIANCE = 1e-30  # keeps the system solvable for constant inputs
 MOST = 4096  # approximate limit on the electrons pooled per region
 
 
@@ -64,16 +65,18 @@ class TrainingSet:
         self.shape = np.stack([self.shape_of(sample) for sample in training])
 
     def light_of(self, sample: Sample) -> Array:
-        """Return the concatenated normalised spectra, (frequencies,)."""
+        """Return the concatenated normalised spectra or histories, (values,)."""
         parts = [self._scale.there(name, sample.arrays[name][None])[0] for name in self.spectra]
-        return np.concatenate(parts).astype(np.float64)
+        return np.concatenate(parts, axis=None).astype(np.float64)
 
     def spectra_of(self, light: Array) -> dict[str, Array]:
         """Invert `light_of`: split and denormalise the spectra."""
-        lengths = [len(self.samples[0].arrays[name]) for name in self.spectra]
-        parts = np.split(light[None], np.cumsum(lengths)[:-1], axis=1)
-        named = zip(self.spectra, parts, strict=True)
-        return {name: self._scale.back(name, part)[0] for name, part in named}
+        examples = [self.samples[0].arrays[name] for name in self.spectra]
+        parts = np.split(light, np.cumsum([example.size for example in examples])[:-1])
+        return {
+            name: self._scale.back(name, part.reshape(1, *example.shape))[0]
+            for name, part, example in zip(self.spectra, parts, examples, strict=True)
+        }
 
     def shape_of(self, sample: Sample) -> Array:
         """Return the per-column quantiles of the normalised cloud, (levels * features,)."""
@@ -164,10 +167,13 @@ def ridge(inputs: Array, targets: Array) -> Line:
     """Fit a ridge regression from `inputs` (samples, a) to `targets` (samples, b)."""
     centre, mean = inputs.mean(axis=0), targets.mean(axis=0)
     x = inputs - centre
-    square = x.T @ x
-    stiff = STIFF * max(float(np.trace(square)) / len(square), np.finfo(float).tiny)
-    slopes = np.linalg.solve(square + stiff * np.eye(len(square)), x.T @ (targets - mean))
-    return centre, slopes, mean
+    is_wide = x.shape[1] > len(x)  # as histories are; the dual form is then the smaller system
+    square = x @ x.T if is_wide else x.T @ x
+    stiff = STIFF * max(float(np.trace(square)) / x.shape[1], MIN_VARIANCE)
+    square += stiff * np.eye(len(square))
+    if is_wide:
+        return centre, x.T @ np.linalg.solve(square, targets - mean), mean
+    return centre, np.linalg.solve(square, x.T @ (targets - mean)), mean
 
 
 def apply_ridge(line: Line, inputs: Array) -> Array:

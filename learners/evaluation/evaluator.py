@@ -31,7 +31,7 @@ from learners.evaluation.predictors import (
 )
 from learners.evaluation.regions import UNKNOWN, region_sort_key, regions
 from learners.evaluation.results import COLUMNS, INVERSION_COLUMNS, BoxResult, Row
-from workflow.model_abilities import Draws, Encodes, ModelAttributes, Reconstructs, supports
+from workflow.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
 from workflow.protocols import Normaliser
 from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample
@@ -332,7 +332,7 @@ class Evaluation:
 
     def inversion(self) -> list[Row]:
         """Return the `InversionScores` of the model and its baselines, if it infers clouds."""
-        if not supports(self._trained.model, Draws):
+        if not self._trained.infers_clouds:
             return []
         names = [p.name for p in self._predictors if p.name != RegionMeanBaseline.name]
         return [

@@ -16,7 +16,14 @@ from learners.data.inputs import without_cloud
 from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
 from workflow.errors import ConfigError, DataError
-from workflow.model_abilities import Draws, ModelAttributes, Predicts, Reconstructs, supports
+from workflow.model_abilities import (
+    Draws,
+    ModelAttributes,
+    Predicts,
+    Reconstructs,
+    predicts_cloud,
+    supports,
+)
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample
 
@@ -85,6 +92,7 @@ class ModelPredictor:
                 "clouds and implement draw, predict or reconstruct. See EvaluableModel in "
                 "learners/protocols.py."
             )
+        self.infers_clouds = supports(model, Draws) or predicts_cloud(model)
         self._others = tuple(name for name in needs if name != self.cloud)
         self.spectra = self._others if attributes.spectra is None else attributes.spectra
         self._network = with_weights(build_network(model, seed), state).eval()
@@ -93,17 +101,19 @@ class ModelPredictor:
         self._generator = torch.Generator().manual_seed(seed)
 
     def guess(self, sample: Sample, region: str) -> Prediction:
-        """Sample clouds from the spectra alone, and predict spectra from the cloud alone."""
+        """Infer clouds from the other arrays alone, and predict spectra from the cloud alone."""
         arrays = self._tensors(sample)
         clouds, spectra = None, {}
+        blind = without_cloud(arrays, self.cloud)
         with torch.no_grad():
             if supports(self.model, Draws):
-                blind = without_cloud(arrays, self.cloud)
                 drawn = self.model.draw(
                     self._network, blind, clouds=self._draws, generator=self._generator
                 )
                 clouds = self._cloud(drawn[0])
-            if supports(self.model, Predicts):
+            elif predicts_cloud(self.model):
+                clouds = self._cloud(self.model.predict(self._network, blind)[self.cloud])
+            if supports(self.model, Predicts) and not predicts_cloud(self.model):
                 predicted = self.model.predict(self._network, arrays)
                 spectra = {n: self.scale.back(n, s.cpu().numpy())[0] for n, s in predicted.items()}
         return Prediction(clouds=clouds, spectra=spectra)

@@ -12,6 +12,7 @@ from learners.evaluation.baselines import (
     RegionMeanBaseline,
     RidgeBaseline,
     TrainingSet,
+    ridge,
 )
 from learners.evaluation.evaluator import Evaluation, by_region, by_time, compute_errors, markdown
 from learners.evaluation.inversion import inversion_scores
@@ -171,6 +172,17 @@ def test_baselines_say_what_they_must():
     assert guess.clouds[0][:, 0].mean() == pytest.approx(0.5, abs=0.02)
     assert guess.clouds[0].std(axis=0) == pytest.approx([0.001] * 3, abs=5e-4)
     assert guess.spectra["light"] == pytest.approx([1.0, 0.0], abs=0.05)
+
+
+@pytest.mark.parametrize("features", [3, 40])
+def test_ridge_is_least_squares_with_a_penalty(features):
+    rng = np.random.default_rng(0)
+    inputs, targets = rng.normal(size=(10, features)), rng.normal(size=(10, 2))
+    centred = inputs - inputs.mean(axis=0)
+    penalty = np.sqrt(0.01 * np.square(centred).sum() / features) * np.eye(features)
+    padded = np.vstack([targets - targets.mean(axis=0), np.zeros((features, 2))])
+    expected = np.linalg.lstsq(np.vstack([centred, penalty]), padded)[0]
+    np.testing.assert_allclose(ridge(inputs, targets)[1], expected, atol=1e-9)
 
 
 def test_the_mean_of_a_region_is_of_that_region():

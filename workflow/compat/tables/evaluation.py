@@ -15,6 +15,7 @@ MODULES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
+    "learners.deploy.methods:offered": "declared_methods",
     "learners.evaluation.baselines:Known": "TrainingSet",
     "learners.evaluation.baselines:Linear": "RidgeBaseline",
     "learners.evaluation.baselines:Nearest": "NearestSampleBaseline",

@@ -20,6 +20,7 @@ from workflow.model_abilities import (
     ModelAttributes,
     PredictingLearner,
     Reconstructs,
+    predicts_cloud,
     supports,
 )
 from workflow.protocols import Imagines
@@ -245,10 +246,11 @@ def make_comparison(
     if cloud is not None and cloud in shapes:
         if len(shapes[cloud]) != 2 or shapes[cloud][0] < 2:
             return None
-        if supports(model, Draws):
+        if supports(model, Draws) or predicts_cloud(model):
             if len(chosen) < 2:  # its baselines are other boxes
                 return None
-            return Posterior(*common, cloud, attributes.scored_column, attributes.spectra or ())
+            spectra = attributes.spectra or attributes.inputs or ()
+            return Posterior(*common, cloud, attributes.scored_column, spectra)
         if supports(model, Reconstructs):
             return Reconstruction(*common, cloud, attributes.scored_column)
     if target is not None and target in shapes:
