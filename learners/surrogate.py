@@ -197,8 +197,7 @@ class Surrogate:
         cloud = ModelAttributes(self.model).cloud
         if not isinstance(arrays, Mapping) or cloud not in arrays:
             raise DataError(f"surrogate: {name} needs the clouds by name: {{'{cloud}': array}}.")
-        with torch.no_grad():
-            found: Tensor = method(self.network, self.tensors(arrays))
+        found: Tensor = self._call(method, arrays)
         return found
 
     def draw(self, arrays: Mapping[str, Array], *, clouds: int, seed: int) -> Array:

@@ -27,6 +27,7 @@ from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.protocols import Transform
 from workflow.ragged import refuse_collating
 from workflow.recipes import by_channel
+from workflow.scores import vortex_score
 from workflow.transform_abilities import Unrolls, augments, supports
 from workflow.types import Array
 
@@ -59,6 +60,7 @@ class Predictor:
             self._model, self._needs, available, self._cloud = self._describe()
             _ = self._surrogate.normaliser
         refuse_collating(self._model, "billow infer")
+        self._encodes = "encode" in available and self._cloud in self._needs
         self._methods: list[Callable[[Arrays, int], Arrays]] = []
         if "predict" in available:
             self._methods = [self._predict]
@@ -86,8 +88,8 @@ class Predictor:
             model = self._surrogate.model
         except CheckpointError:
             outputs = dict(self.about["onnx"]["outputs"].values())  # an array name by method
-            available = outputs.keys() & {"predict", "reconstruct"}
-            if not available:
+            available = outputs.keys() & {"predict", "reconstruct", "encode"}
+            if available <= {"encode"}:
                 raise
             cloud = outputs.get("reconstruct", DEFAULT_CLOUD)
             return None, set(self.about["arrays"]), available, cloud
@@ -119,6 +121,35 @@ class Predictor:
             blocks = self.skipped(skip_every)
             with skipping(self._surrogate.network, blocks) if blocks else nullcontext():
                 return run()
+
+    def vortex_score(self, outputs: Arrays) -> float | None:
+        """Return the vortex score of the clouds among the results of `predict`, if any."""
+        clouds = outputs.get(self._cloud)
+        return None if clouds is None or clouds.ndim < 2 else vortex_score(clouds)
+
+    def latent(self, arrays: Arrays, outputs: Arrays) -> Array | None:
+        """Encode a sample's cloud or, if it has none, return the mean latent of the drawn ones."""
+        if not self._encodes:
+            return None
+        batch = self._as_batch(arrays)
+        if self._cloud not in batch:
+            if self._cloud not in outputs:
+                return None
+            drawn = outputs[self._cloud].reshape(-1, *outputs[self._cloud].shape[-2:])
+            batch = {name: array.repeat(len(drawn), axis=0) for name, array in batch.items()}
+            batch[self._cloud] = drawn
+        try:
+            with deterministic_torch(self._threads):
+                return np.asarray(self._surrogate.encode(batch).mean(axis=0))
+        except DataError as e:
+            if self._lacks_array(batch, e):
+                return None
+            raise
+
+    def _lacks_array(self, batch: Arrays, error: Exception) -> bool:
+        """Return whether an error names a missing array. Only the model knows what it needs."""
+        missing = self._needs - batch.keys()
+        return isinstance(error, DataError) and any(f"'{name}'" in str(error) for name in missing)
 
     def is_sound(self, arrays: Arrays, outputs: Arrays) -> bool:
         """Return whether the outputs are finite, apart from the cells that the input masks."""
@@ -192,15 +223,14 @@ class Predictor:
 
     def _outputs(self, batch: Arrays, seed: int) -> dict[str, Array]:
         outputs: dict[str, Array] = {}
-        missing = self._needs - batch.keys()
         for method in self._methods:
             try:
                 outputs |= {
                     name: _only_sample(array) for name, array in method(batch, seed).items()
                 }
             except (ValueError, RuntimeError, AssertionError) as e:
-                if isinstance(e, DataError) and any(f"'{name}'" in str(e) for name in missing):
-                    continue  # only the model knows which arrays each method needs
+                if self._lacks_array(batch, e):
+                    continue
                 if any(spec.get("use") == PATCH for spec in self.about["transforms"]):
                     raise DataError(
                         f"The model was trained with Patch and fails on a whole box: {e} Use the "

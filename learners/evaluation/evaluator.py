@@ -175,6 +175,29 @@ def by_quantity(rows: Sequence[Row]) -> list[Row]:
     return found
 
 
+def by_box(results: Sequence[BoxResult]) -> list[Row]:
+    """Return each box's place, the vortex scores of the model and the truth, and its latent."""
+    found = []
+    for result in results:
+        sample = result.sample
+        entry: Row = {
+            "stream": sample.stream,
+            "iteration": sample.iteration,
+            "time_s": sample.time_s,
+            "member": sample.member.index if sample.member else "",
+            "box": sample.box.index,
+        }
+        for axis, span in sample.box.spans.items():
+            entry |= {f"{axis}_low": span.low, f"{axis}_high": span.high}
+        entry["region"] = result.region
+        entry["vortex_score"] = result.vortex_score
+        entry["true_vortex_score"] = result.true_vortex_score
+        if result.latent is not None:
+            entry |= {f"latent_{i}": value for i, value in enumerate(result.latent.ravel())}
+        found.append(entry)
+    return found
+
+
 def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
     for who in dict.fromkeys(row["of"] for row in rows):
         yield who, [row for row in rows if row["of"] == who]
@@ -198,7 +221,7 @@ def markdown(rows: Sequence[Row], columns: Mapping[str, tuple[str, str]] = COLUM
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
     with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]))
+        writer = csv.DictWriter(file, list(dict.fromkeys(name for row in rows for name in row)))
         writer.writeheader()
         writer.writerows(rows)
 
@@ -290,12 +313,16 @@ class Evaluation:
         for i, (sample, guess, rows) in enumerate(blind):
             _, decoded, more = next(informed)
             self.rows += rows + more
+            errors = rows[0] if guess.clouds is not None else {}
             if guess.clouds is None and supports(self._trained.model, Reconstructs):
                 guess = dataclasses.replace(guess, clouds=decoded.clouds)
-            self.seen.append(self._kept(sample, guess, rng))
+                errors = more[0]
+            self.seen.append(self._kept(sample, guess, errors, rng))
             on_box(i + 1)
 
-    def _kept(self, sample: Sample, guess: Prediction, rng: np.random.Generator) -> BoxResult:
+    def _kept(
+        self, sample: Sample, guess: Prediction, errors: Row, rng: np.random.Generator
+    ) -> BoxResult:
         truth = sample.arrays[self._cloud][:, :3]
         drawn = truth[:0] if guess.clouds is None else np.concatenate(guess.clouds[..., :3])
         drawn = drawn[np.isfinite(drawn).all(axis=1)]
@@ -307,6 +334,9 @@ class Evaluation:
             drawn=rng.choice(drawn, min(SHOWN, len(drawn)), replace=False),
             spectra=guess.spectra,
             latent=self._trained.latent(sample) if encodes else None,
+            vortex_score=errors.get("vortex_score", math.nan),
+            true_vortex_score=vortex_score(truth),
+            error=errors.get("crps_x", math.nan),
         )
 
     def verdicts(self) -> list[str]:
@@ -359,12 +389,13 @@ class Evaluation:
         return "\n\n".join([*parts, legend.strip(), *self.verdicts()]) + "\n"
 
     def write(self, folder: Path) -> None:
-        """Write evaluation.md, boxes.csv, regions.csv, times.csv and, if any, inversion.csv."""
+        """Write evaluation.md and the CSV tables."""
         (folder / "evaluation.md").write_text(self.text())
         for name, rows in (
             ("boxes", self.rows),
             ("regions", by_region(self.rows)),
             ("times", by_time(self.rows)),
+            ("latents", by_box(self.seen)),
             ("inversion", self.inversion()),
         ):
             if rows:

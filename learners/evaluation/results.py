@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -32,7 +33,7 @@ INVERSION_COLUMNS = {  # the same for the fields of `InversionScores`
 
 @dataclass(frozen=True, kw_only=True)
 class BoxResult:
-    """The truth and the model's prediction for one box, kept for plotting."""
+    """The truth and the model's prediction for one box, kept for plots and latents.csv."""
 
     sample: Sample
     region: str
@@ -40,3 +41,6 @@ class BoxResult:
     drawn: Array  # (n, 3), pooled over draws; (0, 3) if there are none
     spectra: Mapping[str, Array]
     latent: Array | None
+    vortex_score: float = math.nan  # of the model's clouds
+    true_vortex_score: float = math.nan
+    error: float = math.nan  # their CRPS of u_x

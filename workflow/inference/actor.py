@@ -49,6 +49,8 @@ class BoxResult:
         predictions: The model's output for this iteration, by array name.
         forecasts: Its output for `forecast_iteration`, the next one.
         anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/deployment.md.
+        vortex_score: That of the predicted clouds; see `workflow.scores.vortex_score`.
+        latent: The latent vector of its cloud.
         member: The index of its ensemble member.
         reason: Why the box has no prediction, or "".
         skipped_blocks: Residual blocks that were not computed.
@@ -61,6 +63,8 @@ class BoxResult:
     anomaly: float | None = None
     error: float | None = None
     novelty: float | None = None
+    vortex_score: float | None = None
+    latent: Array | None = None
     member: int | None = None
     reason: str = ""
     skipped_blocks: int = 0
@@ -178,6 +182,8 @@ class InferenceActor:
             anomaly=scores.get("anomaly") if sound else math.inf,
             error=scores.get("error"),
             novelty=scores.get("novelty"),
+            vortex_score=self._predictor.vortex_score(outputs),
+            latent=self._predictor.latent(sample.arrays, outputs),
         )
 
     def _invalid(self, made: Sample | Frame | Dropped, given: Sample | Frame) -> str:

@@ -49,6 +49,8 @@ def _box_variables(result: BoxResult) -> dict[str, Array | float]:
         "anomaly": result.anomaly,
         "error": result.error,
         "novelty": result.novelty,
+        "vortex_score": result.vortex_score,
+        "latent": result.latent,
         **{f"prediction/{name}": array for name, array in result.predictions.items()},
         **{f"forecast/{name}": array for name, array in result.forecasts.items()},
         "forecast_iteration": result.forecast_iteration,

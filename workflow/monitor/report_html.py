@@ -29,6 +29,7 @@ MOST_CONFIG = 200_000  # characters
 TITLES = {
     "density": "Density", "field": "B_z", "truth": "Phase space, held-out particles",
     "model": "Phase space, the model's particles",
+    "vortex_truth": "Vortex score", "vortex_model": "The model's vortex score",
 }  # fmt: skip
 STATES = {
     "running": "is in progress",

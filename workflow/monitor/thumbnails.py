@@ -19,6 +19,8 @@ LEARNT = "learner/picture"  # `step` is the training step
 MISSING = "physics/missing"  # `value` names an unavailable image or curve; `why` is the reason
 SIDE = 96  # maximum side length [pixels]
 MOMENTUM_BINS = 40
+BLANK = 255  # in an image with `gaps`, the level of a pixel without a value
+BLANK_COLOUR = (200, 200, 200)
 SEQUENTIAL = (
     (13, 8, 60), (84, 15, 109), (158, 41, 99), (219, 80, 69), (249, 150, 34), (252, 230, 130),
 )  # fmt: skip
@@ -56,6 +58,23 @@ def encode_thumbnail(name: str, what: str, unit: str, values: Array, *, x: Axis,
     }
 
 
+def encode_with_gaps(
+    name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis, high: float
+) -> Any:
+    """Like `encode_thumbnail`, but on a scale from 0 to `high` > 0, and with NaN left blank."""
+    levels = np.where(np.isnan(values), BLANK, np.rint((values / high).clip(0, 1) * (BLANK - 1)))
+    encoded = base64.b64encode(levels.astype(np.uint8).tobytes()).decode()
+    fields = encode_thumbnail(name, what, unit, values, x=x, y=y)
+    return {**fields, "low": 0.0, "high": high, "gaps": True, "base64": encoded}
+
+
+def value_range(event: Mapping[str, Any], values: Array) -> tuple[float, float]:
+    """Return the ends of the colour scale of an image, given its decoded values."""
+    if event.get("gaps") is True:
+        return number(event["low"]) or 0.0, number(event["high"]) or 0.0
+    return float(values.min()), float(values.max())
+
+
 def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
     """Return an image's (y, x) values to 1/255 of their range, or None if it is malformed."""
     try:
@@ -64,7 +83,10 @@ def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
         low, high = number(event["low"]), number(event["high"])
         if low is None or high is None or not 0 < rows * columns <= 1024**2:
             return None
-        return low + (high - low) / 255.0 * steps.reshape(rows, columns)
+        levels = steps.reshape(rows, columns)
+        if event.get("gaps") is True:
+            return np.where(levels == BLANK, np.nan, low + (high - low) / (BLANK - 1) * levels)
+        return low + (high - low) / 255.0 * levels
     except (KeyError, ValueError, TypeError, OverflowError):
         return None
 
@@ -80,13 +102,17 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
     """Render a thumbnail as PNG, one pixel per value, with the first row at the bottom."""
     values = decode_thumbnail(picture)
     assert values is not None
-    low, high = float(values.min()), float(values.max())
+    low, high = value_range(picture, values)
     most = max(-low, high)  # signed data is centred so that zero is white
     stops, ends = (DIVERGING, (-most, most)) if low < 0 < high else (SEQUENTIAL, (low, high))
     steps = np.linspace(low, high, 256)
     places = np.linspace(*ends, len(stops))
     palette = np.stack([np.interp(steps, places, channel) for channel in zip(*stops, strict=True)])
-    grey = np.rint((values - low) * (255.0 / ((high - low) or 1.0))).astype(np.uint8)[::-1]
+    levels = np.rint((values - low) * (255.0 / ((high - low) or 1.0)))
+    if picture.get("gaps") is True:
+        levels = np.where(np.isnan(levels), BLANK, levels.clip(max=BLANK - 1))
+        palette[:, BLANK] = BLANK_COLOUR
+    grey = levels.astype(np.uint8)[::-1]
     rows = np.pad(grey, ((0, 0), (1, 0)))  # each row starts with PNG filter type 0
     parts = {
         b"IHDR": struct.pack(">IIBBBBB", grey.shape[1], grey.shape[0], 8, 3, 0, 0, 0),

@@ -17,7 +17,7 @@ from workflow.monitor.csv_files import format_cell
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.run_stats import numbers, sanitise
 from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
-from workflow.monitor.thumbnails import decode_thumbnail, parse_axis
+from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, value_range
 from workflow.state.journal import Event, number
 
 CURVES = 16  # per chart; more would be indistinguishable
@@ -139,6 +139,8 @@ def to_csv(about: ChartInfo, data: JsonObject) -> str:
         assert values is not None
         rows, columns = values.shape
         for (row, column), value in np.ndenumerate(values):
+            if math.isnan(value):
+                continue
             x = left + (column + 0.5) / columns * (right - left)
             y = bottom + (row + 0.5) / rows * (top - bottom)
             lines.writerow([picture["at"], f"{x:.6g}", f"{y:.6g}", f"{value:.6g}"])
@@ -291,11 +293,13 @@ def parse_image(event: Any) -> JsonObject | None:
     pixels = decode_thumbnail(event)
     if pixels is None:
         return None
+    low, high = value_range(event, pixels)
     return {
         **{name: sanitise(event.get(name) or "", 80) for name in ("what", "unit")},
         **{axis: list(parse_axis(event.get(axis))) for axis in "xy"},
-        "low": float(pixels.min()),
-        "high": float(pixels.max()),
+        "low": low,
+        "high": high,
+        "gaps": event.get("gaps") is True,
         "pixels": list(pixels.shape),
         "base64": event["base64"],
     }

@@ -121,6 +121,19 @@ ABOUT = (
         nothing="No validation results yet.",
     ),
     ChartInfo(
+        name="physics/vortex_truth", title="Vortex score", unit="", x="step",
+        meaning="(1 - |mean u_x| / rms u_x) / 2 of the validation samples, over space and "
+        "simulation time. It is the counter-streaming fraction of two cold beams. Places without "
+        "a sample are blank.",
+        nothing="No validation results yet.",
+    ),
+    ChartInfo(
+        name="physics/vortex_model", title="Model's vortex score", unit="", x="step",
+        meaning="The score of one cloud that the model generates for each validation sample, on "
+        "the same scale. An inversion sees only the spectrum.",
+        nothing="No validation results yet.",
+    ),
+    ChartInfo(
         name="learners/members", title="Active learners", unit="",
         meaning="Each bar shows when a learner was active. A gap is a restart.",
         nothing="No learner has joined yet.",

@@ -3,6 +3,7 @@
 
 const SEQUENTIAL = [[13, 8, 60], [84, 15, 109], [158, 41, 99], [219, 80, 69], [249, 150, 34], [252, 230, 130]];
 const DIVERGING = [[20, 70, 160], [110, 165, 215], [245, 245, 245], [230, 140, 100], [165, 25, 35]];
+const BLANK = 255; // in an image with gaps, the level of a pixel without a value
 const THIN = 60; // a narrower image is stretched to this many pixels
 const TALL = 250; // image height in pixels, including axes
 
@@ -35,6 +36,7 @@ function bitmap(picture, table) {
   const image = new ImageData(columns, rows);
   const steps = atob(picture.base64);
   for (let i = 0; i < steps.length; i++) {
+    if (picture.gaps && steps.charCodeAt(i) === BLANK) continue;
     const row = rows - 1 - Math.floor(i / columns); // row 0 is at the bottom
     image.data.set([...table[steps.charCodeAt(i)], 255], 4 * (row * columns + i % columns));
   }

@@ -86,6 +86,8 @@ def _picture(figure: Any, axes: Any, picture: JsonObject) -> None:
     both = picture["low"] < 0 < picture["high"]
     most = max(abs(picture["low"]), abs(picture["high"]))
     ends = {"vmin": -most, "vmax": most, "cmap": "RdBu_r"} if both else {"cmap": "inferno"}
+    if picture.get("gaps"):
+        ends |= {"vmin": picture["low"], "vmax": picture["high"]}
     if "scale" in picture:
         ends = {"vmin": picture["scale"][0], "vmax": picture["scale"][1], "cmap": "RdBu_r"}
     image = axes.imshow(

@@ -49,6 +49,7 @@ SPECIAL: dict[str, type[Chart]] = {
     **dict.fromkeys(
         ("physics/density", "physics/field", "physics/truth", "physics/model"), ImageChart
     ),
+    **dict.fromkeys(("physics/vortex_truth", "physics/vortex_model"), ImageChart),
 }
 ENDS = {  # labels of the box outcomes in the ledger of summary.json
     "trained": "trained on",

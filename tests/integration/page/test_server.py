@@ -83,7 +83,8 @@ def test_every_route_of_a_finished_run_answers_with_its_journal(finished):
             "physics",
         }
         shown = {name for name, chart in charts.items() if "picture" in chart}
-        assert shown == {f"physics/{name}" for name in ("density", "field", "truth", "model")}
+        images = ("density", "field", "truth", "model", "vortex_truth", "vortex_model")
+        assert shown == {f"physics/{name}" for name in images}
         kept = sum(sum(curve["y"]) for curve in charts["replay/ages"]["curves"])
         assert 0 < kept <= run.summary["samples"]
         for name, chart in charts.items():

@@ -20,18 +20,21 @@ from workflow.model_abilities import (
 )
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
+from workflow.monitor.vortex_map import vortex_map
 from workflow.protocols import Imagines
 from workflow.recipes import Deferred
+from workflow.scores import EVALUATION_SAMPLES, vortex_score
 from workflow.state.journal import Journal
-from workflow.training.validation.held_out import HeldOutWindows
+from workflow.training.validation.held_out import HeldOutWindows, rotate
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array
+from workflow.types import Array, Sample
 from workflow.windows.steps import single_step
 
 log = logging.getLogger(__name__)
 
 MIN_INTERVAL_S = 5.0
 INTERVAL_SHARE = 0.15  # of the time so far, so that the number of previews grows logarithmically
+MAP_SAMPLES, MAP_BYTES = 256, 2**24  # at most, in the map of vortex scores
 
 
 def predicted_fields(chain: Sequence[Any], model: object) -> dict[str, Sequence[str]]:
@@ -97,25 +100,49 @@ def _fill_invalid_cells(truth: Array, output: Array) -> tuple[Array, Array]:
 
 @dataclass(frozen=True)
 class ParticlePreview(Deferred):
-    """The argument of a learner's `imagine`, which then returns `Pictures` of a whole window."""
+    """The argument of a learner's `imagine`, which then returns `Pictures`.
+
+    They show the phase space of one window's `samples`, and the vortex scores of the `mapped` ones.
+    """
 
     window: str
     samples: Sequence[Arrays]
     normalisation: Normalisation
     history: int
+    mapped: Sequence[Sample] = ()
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         output = method(self.normalisation.gather(self.samples, self.history))
         if "clouds" not in output:  # see `Imagines`
             return Pictures(problem=output["way"])
         name = output["array"]
+        events = []
         try:
+            events += self._vortex_maps(method, name)
             truth = np.stack([sample[name] for sample in self.samples])
             clouds = self.normalisation.denormalise(name, output["clouds"])
-            events = momentum_thumbnails(truth, clouds, window=self.window, way=output["way"])
+            events += momentum_thumbnails(truth, clouds, window=self.window, way=output["way"])
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
-            return Pictures(problem=str(e))
+            return Pictures(events, problem=str(e))
         return Pictures(events)
+
+    def _vortex_maps(self, method: Callable[[Any], Any], name: str) -> list[Any]:
+        if not self.mapped:
+            return []
+        model = []
+        for first in range(0, len(self.mapped), EVALUATION_SAMPLES):
+            part = [sample.arrays for sample in self.mapped[first : first + EVALUATION_SAMPLES]]
+            output = method(self.normalisation.gather(part, self.history))
+            model += [
+                vortex_score(c) for c in self.normalisation.denormalise(name, output["clouds"])
+            ]
+        truth = [vortex_score(np.asarray(sample.arrays[name])) for sample in self.mapped]
+        return vortex_map(self.mapped, truth, model).thumbnails(output["way"])
+
+
+def _mapped_samples(samples: Sequence[Sample]) -> Sequence[Sample]:
+    sample_bytes = sum(array.nbytes for array in samples[0].arrays.values())
+    return rotate(samples, min(MAP_SAMPLES, MAP_BYTES // max(1, sample_bytes)) or 1, 0)
 
 
 class Previews:
@@ -126,8 +153,14 @@ class Previews:
     """
 
     def __init__(
-        self, learner: object, *, fields: Mapping[str, Sequence[str]], journal: Journal
+        self,
+        learner: object,
+        *,
+        model: object,
+        fields: Mapping[str, Sequence[str]],
+        journal: Journal,
     ) -> None:
+        self._has_clouds = ModelAttributes(model).declared_cloud is not None
         self._fields = fields
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
@@ -148,7 +181,8 @@ class Previews:
         window = windows.newest()
         samples = [sample.arrays for sample in window.samples]
         if not self._fields:
-            return ParticlePreview(window.name, samples, normalisation, windows.history)
+            mapped = _mapped_samples(windows.samples()) if self._has_clouds else ()
+            return ParticlePreview(window.name, samples, normalisation, windows.history, mapped)
         return FieldPreview(window.name, samples[0], normalisation, windows.history, self._fields)
 
     def record(self, step: int, pictures: Pictures) -> None:

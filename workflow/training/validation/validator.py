@@ -75,7 +75,7 @@ class Validator:
         )
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
-        self._previews = Previews(learner, fields=fields or {}, journal=journal)
+        self._previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal)
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0
