@@ -413,6 +413,21 @@ class Sample(_ReadOnlyArrays):
         return Key(self.stream, self.iteration, self.box.index)
 
 
+@dataclass(frozen=True, kw_only=True)
+class SpectrumAxis:
+    """What is known of the detector behind a sample's spectrum.
+
+    Attributes:
+        omega: The angular frequencies, (frequencies,).
+        unit: Their unit.
+        direction: The vector (x, y, z) from the plasma to the detector.
+    """
+
+    omega: Array
+    unit: Literal["omega_pe", "rad/s"]
+    direction: tuple[float, ...] | None = None
+
+
 class _DigestOnDemand:
     """Computes `Batch.digest` on first access, since hashing costs more than building a batch."""
 
