@@ -61,6 +61,11 @@ class LogSpectrum:
                 f"LogSpectrum requires a record and a name, got {self.record!r}, {self.name!r}."
             )
 
+    @property
+    def detector(self) -> int:
+        """The index of its direction in the stream's `DetectorDirection`."""
+        return self.direction
+
     def needs(self) -> tuple[str, ...]:
         return (self.record,)
 

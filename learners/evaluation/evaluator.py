@@ -34,7 +34,7 @@ from learners.evaluation.results import COLUMNS, INVERSION_COLUMNS, BoxResult, R
 from workflow.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
 from workflow.protocols import Normaliser
 from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
-from workflow.types import Array, Key, Sample
+from workflow.types import Array, Key, Sample, SpectrumAxis
 
 WINDOWS = 5  # number of simulation-time windows
 ALL = "all"
@@ -401,11 +401,29 @@ class Evaluation:
             if rows:
                 write_csv(folder / f"{name}.csv", rows)
 
-    def draw(self, folder: Path, title: str) -> None:
-        """Plot clouds.png, errors.png and, given latents, latents.png. Requires matplotlib."""
-        from learners.evaluation import plots
+    def draw(
+        self, folder: Path, title: str, axes: Mapping[str, SpectrumAxis] | None = None
+    ) -> None:
+        """Save the figures that apply to the model as PNG files. Requires matplotlib.
+
+        Args:
+            folder: An existing folder.
+            title: Of each figure.
+            axes: Those of the first stream's spectra that are known, by array name.
+        """
+        from learners.evaluation import box_figure, plots
 
         plots.draw_clouds(self.seen, folder / "clouds.png", title)
         plots.draw_errors(by_time(self.rows, 12), folder / "errors.png", title)
+        if chosen := box_figure.typical_boxes(self.seen):
+            panels = [box_figure.Panel(box, self._clouds(box.sample)) for box in chosen]
+            figure = box_figure.BoxFigure(panels, self._cloud, self._trained.spectra, axes or {})
+            figure.save(folder / "boxes.png", title)
+            plots.draw_vortex_map(self.seen, folder / "vortices.png", title)
         if any(seen.latent is not None for seen in self.seen):
             plots.draw_latents(self.seen, folder / "latents.png", title)
+
+    def _clouds(self, sample: Sample) -> Array:
+        """Return new draws for a box, or else its reconstruction, (draws, points, features)."""
+        drawn = self._trained.guess(sample, self.regions[sample.key]).clouds
+        return self._trained.decoded(sample) if drawn is None else drawn

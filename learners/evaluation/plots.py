@@ -10,6 +10,7 @@ import numpy as np
 
 from learners.evaluation.regions import region_sort_key
 from learners.evaluation.results import COLUMNS, BoxResult, Row
+from workflow.monitor.vortex_map import vortex_map
 from workflow.types import Array
 
 LATE = 2 / 3  # plot clouds after this fraction of the run; little happens earlier
@@ -45,7 +46,7 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
         if late[0].spectra:
             _spectra(column[-1], here)
     grid[0, 0].legend(fontsize=8)
-    figure.suptitle(f"{title}: iterations {late[0].sample.iteration} to {times.max()}")
+    figure.suptitle(f"{title}: iterations {late[0].sample.iteration} to {times.max()}, pooled")
     figure.savefig(path, dpi=100)
     pyplot.close(figure)
 
@@ -87,6 +88,33 @@ def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     figure.colorbar(colours, ax=right, label="iteration")
     for axes in (left, right):
         axes.set(xlabel="latent, first component", ylabel=second)
+    figure.suptitle(title)
+    figure.savefig(path, dpi=100)
+    pyplot.close(figure)
+
+
+def draw_vortex_map(seen: Sequence[BoxResult], path: Path, title: str) -> None:
+    """Plot the true and the model's vortex scores over simulation time and space."""
+    pyplot = _pyplot()
+    truth, model = [s.true_vortex_score for s in seen], [s.vortex_score for s in seen]
+    found = vortex_map([s.sample for s in seen], truth, model)
+    figure, both = pyplot.subplots(1, 2, figsize=(10, 3.8), layout="constrained", sharey=True)
+    for axes, name, scores in zip(
+        both, ("truth", "model"), (found.truth, found.model), strict=True
+    ):
+        image = axes.imshow(
+            scores,
+            origin="lower",
+            extent=(*found.time[1:], *found.space[1:]),
+            aspect="auto",
+            interpolation="nearest",
+            cmap="inferno",
+            vmin=0,
+            vmax=found.highest,
+        )
+        axes.set(title=name, xlabel=found.time[0])
+    both[0].set_ylabel(found.space[0])
+    figure.colorbar(image, ax=both, label="vortex score")
     figure.suptitle(title)
     figure.savefig(path, dpi=100)
     pyplot.close(figure)

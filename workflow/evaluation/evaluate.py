@@ -22,6 +22,7 @@ from workflow.errors import ConfigError, DataError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.simulations import group_series, is_config, simulated
+from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.ingest import chain as chains
 from workflow.ingest.offline import Selection, find_generations, find_recordings, read_frames
 from workflow.protocols import Transform
@@ -299,5 +300,6 @@ def evaluate(
     folder.mkdir(parents=True)
     evaluation.write(folder)
     if plot:
-        evaluation.draw(folder, config.name)
+        first = find_simulations(data, chain, config.source.layout)[0] if data else []
+        evaluation.draw(folder, config.name, spectrum_axes(chain, first, run, config))
     screen.print(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")

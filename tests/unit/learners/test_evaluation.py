@@ -258,9 +258,10 @@ def test_plots_of_an_autoencoder_have_no_empty_panel(features, panels, tmp_path,
     model = PointCloudVAE(features=features, latent=1, points=16, device="cpu")
     samples = [sample(cloud_at(0.2, seed=i)[:, :features], row=0, iteration=i) for i in range(4)]
     judged(model, samples).draw(tmp_path, "title")
-    assert [len(figure.axes) for figure in figures] == [panels, 2, 3]
+    assert [len(figure.axes) for figure in figures] == [panels, 2, 1, 3, 3]
     for axes in (axes for figure in figures for axes in figure.axes):
-        assert axes.patches or axes.collections or any(len(n.get_xdata()) for n in axes.lines)
+        has_lines = any(len(line.get_xdata()) for line in axes.lines)
+        assert axes.patches or axes.collections or axes.images or has_lines
 
 
 def test_a_model_that_answers_nothing_is_refused():
