@@ -73,7 +73,7 @@ def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
         tab.goto(url)
         for panel in PANELS:
             tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
-        until(lambda: tab.locator("#physics figure:visible canvas").count() == 6)
+        until(lambda: tab.locator("#physics figure:visible canvas").count() == 8)
         assert tab.locator("figure[data-points='0']:visible, #fields:visible").count() == 0
         assert MARKUP in tab.inner_text("#notes")
         stage = billow.load_run(finished).summary["bottleneck"]["stage"]
