@@ -15,6 +15,7 @@ from billow._conflicts import check_conflicts
 
 if TYPE_CHECKING:
     from billow._dataset import dataset
+    from learners.context import LossContext
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
@@ -90,6 +91,7 @@ _EXPORTS = {
     "Producer": "workflow.protocols:Producer",
     "Rule": "workflow.protocols:Rule",
     "Transform": "workflow.protocols:Transform",
+    "LossContext": "learners.context:LossContext",
     "Model": "learners.protocols:Model",
     "Optimizer": "learners.protocols:Optimizer",
     "Surrogate": "learners.surrogate:Surrogate",
@@ -124,6 +126,7 @@ __all__ = [
     "Grid",
     "Hosting",
     "Key",
+    "LossContext",
     "MachineLimit",
     "Member",
     "Model",

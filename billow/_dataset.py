@@ -21,7 +21,7 @@ def dataset(
 
     Args:
         config: Path of a YAML file, a dict with the same keys, or the result of `load_config`.
-            The sections `learners`, `reducer` and `faults` are optional and ignored.
+            The sections `learners`, `reducer`, `callbacks` and `faults` are ignored.
         *overrides: Settings such as "replay.batch_size=32".
         out: A new or empty run folder. The default is a new folder in runs/.
         ray: Run transforms and replay as Ray actors, instead of in one background process.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import os
+import sys
+import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
@@ -26,6 +28,11 @@ T = TypeVar("T")
 STATE_FORMAT = 1
 POSITION = {"checkpoint": str, "token": str, "position": int}  # the entries that the server reads
 ERRORS = {kind.__name__: kind for kind in (CheckpointError, ConfigError, DataError)}
+LIGHTNING = ("lightning.", "pytorch_lightning.")
+_READS_AHEAD = (
+    "Lightning reads one batch ahead, so a run that resumes from this state skips one. For an "
+    "exact resume, use the data module in docs/pytorch.md."
+)
 
 
 @dataclass(frozen=True)
@@ -57,20 +64,22 @@ class TensorBatch(dict[str, torch.Tensor]):
         sample_keys: The (stream, iteration, box) of each row of a training batch.
         scaling: The statistics that the batch was normalised with.
         shapes: The shapes before any collation by a DataLoader.
+        step: The number of training batches before this one; None for validation samples.
     """
 
     sample_keys: tuple[Key, ...]
     scaling: Scaling
     shapes: Mapping[str, tuple[int, ...]]
+    step: int | None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _make_batch, (dict(self), self.sample_keys, self.scaling, self.shapes)
+        return _make_batch, (dict(self), self.sample_keys, self.scaling, self.shapes, self.step)
 
     def to(self, *arguments: Any, **options: Any) -> TensorBatch:
         """Return the batch after `Tensor.to`. Only floating-point tensors change their type."""
         moved = {n: t.to(*arguments, **options) for n, t in self.items()}
         kept = {n: moved[n].to(t.dtype) for n, t in self.items() if not t.is_floating_point()}
-        return _make_batch(moved | kept, self.sample_keys, self.scaling, self.shapes)
+        return _make_batch(moved | kept, self.sample_keys, self.scaling, self.shapes, self.step)
 
     def valid(self, name: str) -> torch.Tensor:
         """Return which cells of an array are valid, as a Boolean tensor of its shape."""
@@ -103,8 +112,10 @@ def _make_batch(
     sample_keys: tuple[Key, ...],
     scaling: Scaling,
     shapes: Mapping[str, tuple[int, ...]],
+    step: int | None = None,
 ) -> TensorBatch:
-    own = {"sample_keys": sample_keys, "scaling": scaling, "shapes": shapes, "__module__": __name__}
+    own = {"sample_keys": sample_keys, "scaling": scaling, "shapes": shapes, "step": step}
+    own["__module__"] = __name__
     batch: TensorBatch = type("TensorBatch", (TensorBatch,), own)(tensors)
     return batch
 
@@ -124,6 +135,7 @@ class StreamDataset(IterableDataset[TensorBatch]):
         self._rank, self._ranks = rank_and_size()
         self._final: dict[str, Any] | None = None  # the state when the dataset was closed
         self._owner = os.getpid()
+        self._reports: Channel | None = None
         channel, _ = self._open("attach")
         self._attachment: Channel | None = channel
         weakref.finalize(self, _detach, channel, self._owner)
@@ -135,11 +147,35 @@ class StreamDataset(IterableDataset[TensorBatch]):
             raise ConfigError(_TOO_EARLY)
         info = get_worker_info()
         if info is None:
-            place = {"worker": 0, "workers": 1, "loader": None}
-        else:
-            place = {"worker": info.id, "workers": info.num_workers, "loader": info.seed - info.id}
-        channel, _ = self._open("iterate", None, **place)
-        return self._batches(channel)
+            return self._batches(worker=0, workers=1, loader=None)
+        return self._batches(worker=info.id, workers=info.num_workers, loader=info.seed - info.id)
+
+    def report_losses(self, batch: TensorBatch, losses: torch.Tensor | Array) -> None:
+        """Pass on the loss of each sample of a batch, for `ByLoss` replay and steered ensembles.
+
+        Args:
+            batch: A training batch of this rank.
+            losses: Of shape (batch,). Further axes, as from `reduction="none"`, are averaged.
+
+        Raises:
+            DataError: It is no training batch, or there is not one loss per sample.
+        """
+        step = _step_of(batch)
+        values = torch.as_tensor(losses).detach()
+        count = len(batch.sample_keys)
+        if values.shape[:1] != (count,):
+            raise DataError(
+                f"report_losses needs one loss for each of the {count} samples, got shape "
+                f"{tuple(values.shape)}. Compute it with reduction='none'."
+            )
+        if self._final is not None:
+            return
+        if self._reports is None:
+            self._reports, _ = self._open("report")
+            weakref.finalize(self, self._reports.close)
+        means = values.reshape(count, -1).mean(dim=1, dtype=torch.float32).cpu().numpy()
+        message = {"step": step, "sample_keys": batch.sample_keys}
+        self._request(self._reports, message, arrays={"losses": means})
 
     def held_out(self) -> TensorBatch:
         """Return the validation samples so far as one batch, which is empty if there are none.
@@ -166,24 +202,34 @@ class StreamDataset(IterableDataset[TensorBatch]):
         """The run's summary with its ledger; empty until the stream ends or `close` is called."""
         return dict(self._state(held_out=False)["summary"])
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, after: TensorBatch | None = None) -> dict[str, Any]:
         """Return the position after the batch that this rank received last.
 
         The replay buffers and the ledger are written to `folder`, which the state refers to. Any
         one rank can call this alone, also after the loop has ended or the dataset is closed. Ranks
         at the same position get the same state, as `torch.distributed.checkpoint` assumes.
 
+        Args:
+            after: The batch that was trained on last, if the trainer reads one ahead, as
+                Lightning does.
+
         Raises:
             CheckpointError: The checkpoint could not be written.
             DataError: The last loop used DataLoader workers, which read ahead of it.
         """
+        position = None if after is None else _step_of(after) + 1
+        if sys._getframe(1).f_globals.get("__name__", "").startswith(LIGHTNING):
+            warnings.warn(_READS_AHEAD, stacklevel=2)
         if (reply := self._final) is None:
-            channel, reply = self._open("save")
+            channel, reply = self._open("save", position=position)
             channel.close()
         _raise_error(reply["saved"])
+        if position not in (None, reply["saved"]["position"]):
+            raise DataError("The dataset is closed, so it has only the state after its last batch.")
+        moments = reply["moments"] if after is None else after.scaling.moments
         # torch.distributed.checkpoint loads only the keys that a new dataset's state has, also in
         # nested dicts and lists. It treats a tuple as one value.
-        statistics = tuple((name, torch.tensor(array)) for name, array in reply["moments"].items())
+        statistics = tuple((name, torch.tensor(array)) for name, array in moments.items())
         return {"format": STATE_FORMAT, **reply["saved"], "statistics": statistics}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -222,9 +268,14 @@ class StreamDataset(IterableDataset[TensorBatch]):
         self.close()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_attachment": None}  # a worker's copy does not own the run
+        # A worker's copy does not own the run.
+        return {**vars(self), "_attachment": None, "_reports": None}
 
-    def _batches(self, channel: Channel) -> Iterator[TensorBatch]:
+    def _batches(self, **place: int | None) -> Iterator[TensorBatch]:
+        """Connect only for the first batch: trainers probe a dataset before they load its state."""
+        if self._final is not None:
+            return
+        channel, _ = self._open("iterate", None, **place)
         with closing(channel):
             while self._final is None and (reply := self._request(channel, {})):
                 yield self._batch(reply)
@@ -239,9 +290,8 @@ class StreamDataset(IterableDataset[TensorBatch]):
                 tensors[name + VALID] = ~tensors[name].isnan()
                 tensors[name].masked_fill_(~tensors[name + VALID], 0)
         sample_keys = tuple(Key(*key) for key in reply.get("sample_keys", ()))
-        return _make_batch(
-            tensors, sample_keys, Scaling(self._normaliser, reply["moments"]), shapes
-        )
+        scaling = Scaling(self._normaliser, reply["moments"])
+        return _make_batch(tensors, sample_keys, scaling, shapes, reply.get("step"))
 
     def _state(self, *, held_out: bool) -> dict[str, Any]:
         if self._final is not None:
@@ -280,6 +330,14 @@ class StreamDataset(IterableDataset[TensorBatch]):
                 f"reached ({e!r}). See the error output of rank 0 (run folder: {self.folder}).",
                 self.folder,
             ) from e
+
+
+def _step_of(batch: object) -> int:
+    if not isinstance(batch, TensorBatch) or batch.step is None:
+        raise DataError(
+            "Pass a training batch as the dataset yielded it, or the result of its `to`."
+        )
+    return batch.step
 
 
 def _raise_error(reply: Mapping[str, Any]) -> None:

@@ -242,7 +242,8 @@ class TorchLearner(ValidatingReplica):
         copies = None
         if isinstance(batch, PrefetchedBatch) and arrays is batch.arrays:
             copies = batch.copies
-        return self._tensors(arrays, where=f"batch of step {batch.step}", copies=copies)
+        where = f"batch of step {batch.step}"
+        return self._tensors(arrays, where=where, copies=copies, step=batch.step)
 
     def _network_for(self, step: int) -> tuple[torch.nn.Module, FlatLayout, Buffers]:
         """Return the network to differentiate: the learner's own, unless an attack replaces it."""

@@ -11,11 +11,16 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from learners.context import LossContext
+from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.protocols import Model
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.state.snapshots import remember_constants
+from workflow.context_arrays import HISTORY, STEP, without_context
 from workflow.errors import ConfigError
+from workflow.model_abilities import ModelAttributes, Predicts, supports, takes_context
+from workflow.windows.steps import TARGET, count_steps
 
 MAX_PARAMETERS = 2**31
 
@@ -162,7 +167,41 @@ def loss_terms(
     generator: torch.Generator | None = None,
 ) -> Mapping[str, Tensor]:
     """Return a model's loss terms; raise ConfigError unless they are scalars with a "total"."""
-    result: Any = model.losses(network, arrays, generator)
+    if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
+        return _terms_with_context(model, network, arrays, generator)
+    return _checked_terms(model.losses(network, arrays, generator))
+
+
+def _terms_with_context(
+    model: Any, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
+) -> Mapping[str, Tensor]:
+    """Call a plug-in's `losses` for each step of a batch, and advance with its `predict`."""
+    target = ModelAttributes(model).target
+
+    def terms_of(step: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+        context = LossContext(step, target=target, training=generator is not None)
+        result = model.losses(network, without_context(step), generator, context=context)
+        return _checked_terms(result)
+
+    history = int(arrays[HISTORY].max()) if HISTORY in arrays else 0
+    first: dict[str, Any] = {name: tensor[0] for name, tensor in arrays.items()}
+    if count_steps(first, history) == 1:
+        return terms_of(arrays)
+    if not supports(model, Predicts):
+        raise ConfigError(
+            f"learners.model: with unroll, {type(model).__name__} needs a method predict(network, "
+            f"arrays) that returns {{'{TARGET}': the next frame}}."
+        )
+    rollout = TrainingRollout(arrays, history)
+    terms = []
+    for step in range(rollout.steps):
+        terms.append(terms_of(rollout.arrays(step)))
+        if step + 1 < rollout.steps:
+            rollout.advance(model.predict(network, without_context(rollout.arrays(step)))[TARGET])
+    return mean_over_steps(terms)
+
+
+def _checked_terms(result: Any) -> Mapping[str, Tensor]:
     terms = result if isinstance(result, Mapping) else {"total": result}
     if "total" not in terms:
         raise ConfigError(

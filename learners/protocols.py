@@ -66,6 +66,9 @@ class Model(Protocol):
         Returns:
             Scalar tensors by name. The gradient is taken of "total". A single tensor is also
             accepted.
+
+        A further parameter named `context` receives a `learners.context.LossContext`. The arrays
+        are then those of one model step: Billow unrolls several, with the model's `predict`.
         """
         ...
 

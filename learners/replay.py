@@ -30,6 +30,7 @@ from learners.protocols import (
 )
 from learners.replay_policies import Uniform
 from workflow import stored
+from workflow.context_arrays import TIME_STEP, context_of, is_context, statistics, with_parameters
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.ragged import SHAPES, split
@@ -150,6 +151,7 @@ class Shard:
         for sample in samples:
             self._check(sample, shapes)
         if self._store is None and samples:
+            shapes |= {name: a.shape for name, a in context_of(samples[0].arrays).items()}
             self._store = self._make_store(shapes, samples[0].arrays)
         unseen: list[Key] = []
         refused: list[tuple[Key, str]] = []
@@ -243,14 +245,15 @@ class Shard:
         if isinstance(self._store, ReferenceStore) or not stored.any_stored(sample.arrays):
             return sample
         try:
-            return replace(sample, arrays={n: np.asarray(sample.arrays[n]) for n in self._names})
+            values = {name: np.asarray(sample.arrays[name]) for name in self._names}
+            return replace(sample, arrays=values | context_of(sample.arrays))
         except PayloadLost:
             return LOST
 
     def _take(self, sample: Sample) -> None:
         slot = self._free.pop()
         assert self._store is not None
-        self._store.put(slot, sample.arrays)
+        self._store.put(slot, with_parameters(sample.arrays, self._store.shapes))
         stream, iteration, box = sample.key
         key = self._keys[slot] = Key(stream, int(iteration), int(box))
         self._slots[key] = slot
@@ -339,6 +342,9 @@ class Shard:
             arrays = store.stacked(slots)
         else:
             arrays = {name: self._stacked(name, slots, moments) for name in names}
+            if arrays and store is not None and TIME_STEP in store.shapes:
+                arrays |= {name: store.take(name, slots) for name in context_of(store.shapes)}
+                arrays |= statistics(arrays, self._normaliser, moments)
         keys = tuple(key for s in slots if (key := self._keys[s]) is not None)
         latent = np.random.SeedSequence([self._seed, self._part, step], spawn_key=(LATENT,))
         batch = Batch(
@@ -449,6 +455,7 @@ class Shard:
             now, reservoir, seen, offered = (int(n) for n in state["counts"])
             keys = [Key(*key) for key in json.loads(np.asarray(state["keys"]).tobytes())]
             names = [n + end for n in self._names for end in ("", SHAPES)[: 1 + self._ragged]]
+            names += filter(is_context, (name.removeprefix("data/") for name in state))
             data = {name: state[f"data/{name}"] for name in names} if keys else {}
             joined = split(data) if self._ragged else []
             about = {column: state[f"about/{column}"] for column in COLUMNS}

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal
 
 import torch
@@ -12,7 +12,9 @@ from torch import Tensor, nn
 
 from learners.components.change_scale import add_change_scale, change_scale, update_change_scale
 from learners.components.losses import RelativeError
+from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
+from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.graph_network import GraphNetwork
 from learners.networks import infer, seeded_rng
 from learners.runtime.compiled import unwrap_compiled
@@ -36,7 +38,8 @@ class Supervised:
         network: A module class, or a function that returns a module, with its arguments.
         loss: A function or class, with its arguments; the mean squared error by default. It
             returns a mean over the samples, or named terms that include "total". The parameters of
-            a loss module are trained and saved with the network.
+            a loss module are trained and saved with the network. A third parameter receives a
+            `learners.context.LossContext`.
         inputs: Sample arrays to pass to `forward`, in order.
         target: The sample array to predict.
         collate: A function that combines a list of samples, each a dict of tensors, into a batch.
@@ -52,7 +55,8 @@ class Supervised:
         noise: Standard deviation of the noise that is added to the normalised input frames in
             training.
         predict_change: The network's output is the change since the latest input frame, in units
-            of each channel's typical change. So is the training loss, but not the validation loss.
+            of each channel's typical change. In training, a loss without a context compares these
+            changes. Otherwise the loss compares the frames.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
     """
 
@@ -94,6 +98,22 @@ class Supervised:
     def needs(self) -> Mapping[str, None]:
         """Return the names of the sample arrays, which may have any shape."""
         return dict.fromkeys(self.arrays or (*self.inputs, self.target))
+
+    @property
+    def needs_context(self) -> bool:
+        """Whether the loss asks for a context."""
+        return self._context_parameter is not None
+
+    @cached_property
+    def _context_parameter(self) -> str | None:
+        return None if self.loss is None or self._has_torch_loss else context_parameter(self.loss)
+
+    def _loss_keywords(
+        self, arrays: Mapping[str, Tensor], *, training: bool
+    ) -> dict[str, LossContext]:
+        if self._context_parameter is None:
+            return {}
+        return {self._context_parameter: LossContext(arrays, target=self.target, training=training)}
 
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""
@@ -160,59 +180,67 @@ class Supervised:
             return self._rollout_losses(network, arrays, generator)
         # The result of `collate` need not be a mapping, and has no masks.
         valid = arrays.get(self.target + VALID) if isinstance(arrays, Mapping) else None
+        keywords = self._loss_keywords(arrays, training=generator is not None)
         output = self.predict(network, arrays)[self.target]
-        return self._terms(network, output, arrays[self.target], valid)
+        return self._terms(network, output, arrays[self.target], valid, keywords)
 
     def _rollout_losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
         """Average the terms over a sample's steps. `generator` is None in validation."""
-        rollout = _TrainingRollout(arrays, self.input_frames)
+        rollout = TrainingRollout(arrays, self.input_frames)
         trained = range(rollout.steps)
         if generator is not None and self.noise:
-            rollout.add_noise(self.noise, generator)
+            rollout.add_noise(lambda frames: self.noise * _normal_like(frames, generator))
         if generator is not None and self.pushforward:
             only = int(torch.randint(rollout.steps, (), generator=generator))
             trained = range(only, only + 1)
-        scores_change = generator is not None and self.predict_change
+        learns_change = generator is not None and self.predict_change
         terms = []
         for step in range(trained.stop):
             now = rollout.arrays(step)
             target = now[TARGET]
-            valid = rollout.valid_cells(now)
+            valid = now.get(TARGET + VALID)
             latest = rollout.latest_frame().detach()
-            if scores_change and step == 0:
+            if learns_change and step == 0:
                 update_change_scale(network, target - latest, valid)
             if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()
-            elif scores_change:
+            elif learns_change and not self.needs_context:
                 output = self.predict(network, now)[TARGET]
                 scale = change_scale(network, target)
                 predicted_change = (output - latest) / scale
                 true_change = (target - latest) / scale
-                terms.append(self._terms(network, predicted_change, true_change, valid))
+                terms.append(self._terms(network, predicted_change, true_change, valid, {}))
             else:
+                keywords = self._loss_keywords(now, training=generator is not None)
                 output = self.predict(network, now)[TARGET]
-                terms.append(self._terms(network, output, target, valid))
+                terms.append(self._terms(network, output, target, valid, keywords))
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
                 rollout.advance(output)
-        return _mean_over_steps(terms)
+        return mean_over_steps(terms)
 
     def _terms(
-        self, network: nn.Module, output: Tensor, target: Tensor, valid: Tensor | None
+        self,
+        network: nn.Module,
+        output: Tensor,
+        target: Tensor,
+        valid: Tensor | None,
+        keywords: Mapping[str, LossContext],
     ) -> dict[str, Tensor]:
         """Apply the loss. `valid` marks the cells of `target` that count; None means all."""
         if self._needs_equal_shapes(output, target):
             self._check_shape(output, target)
         loss = getattr(network, LOSS)
-        if valid is not None:
+        # A context describes all samples, so none may be left out. It has the mask instead.
+        if valid is not None and (output.shape == target.shape or not keywords):
             output, target = self._without_invalid_cells(output, target, valid)
             if type(loss) is RelativeError:
                 return {"total": loss(output, target, valid)}
             if self._has_torch_loss:  # turn its mean over all cells into one over the valid cells
                 return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}
-        result = loss(output, target)
+        result = loss(output, target, **keywords)
         terms = dict(result) if isinstance(result, Mapping) else {"total": result}
         if not target.numel():  # the mean over empty samples is NaN, which signals divergence
             return {name: term.nan_to_num(0) for name, term in terms.items()}
@@ -254,71 +282,6 @@ class Supervised:
                 f"learners.model.network: '{self.network.use}' returned shape "
                 f"{tuple(output.shape)}, but '{self.target}' has shape {tuple(target.shape)}."
             )
-
-
-class _TrainingRollout:
-    """The differentiable counterpart of `workflow.windows.rollout.Rollout`.
-
-    Invalid cells are 0 here, and have a mask. `workflow.windows.steps` describes the arrays.
-
-    Attributes:
-        steps: The number of steps of each sample.
-    """
-
-    def __init__(self, arrays: Mapping[str, Tensor], history: int) -> None:
-        inputs = arrays[INPUT]
-        self._by_step = {n: a for n, a in arrays.items() if n not in (INPUT, INPUT + VALID)}
-        if arrays[TARGET].ndim <= inputs.ndim:  # a sample of one step has no axis of steps
-            self._by_step = {name: array[:, None] for name, array in self._by_step.items()}
-        self.steps, self._channels = self._by_step[TARGET].shape[1:3]
-        self._history = history
-        end = history * self._channels
-        self._frames = inputs[:, :end]
-        self._given = inputs[:, end:].tensor_split(self.steps, dim=1)
-        self._valid_frames = None
-        self._valid_start = None  # of the newest true frame; its invalid cells stay invalid
-        if INPUT + VALID in arrays:
-            self._valid_frames = arrays[INPUT + VALID][:, :end]
-            self._valid_start = latest_frame(self._valid_frames, history, self._channels)
-
-    def add_noise(self, std: float, generator: torch.Generator) -> None:
-        """Perturb the valid cells of the initial frames."""
-        noise = std * _normal_like(self._frames, generator)
-        if self._valid_frames is not None:
-            noise = noise * self._valid_frames
-        self._frames = self._frames + noise
-
-    def arrays(self, step: int) -> dict[str, Tensor]:
-        """Return the arrays of one step, whose input begins with the current frames."""
-        arrays = {name: array[:, step] for name, array in self._by_step.items()}
-        arrays[INPUT] = torch.cat([self._frames, self._given[step]], dim=1)
-        return arrays
-
-    def valid_cells(self, arrays: Mapping[str, Tensor]) -> Tensor | None:
-        """Return which cells of a step's target are scored, or None for all."""
-        valid = arrays.get(TARGET + VALID)
-        if self._valid_start is None:
-            return valid
-        return self._valid_start if valid is None else valid & self._valid_start
-
-    def latest_frame(self) -> Tensor:
-        return self._frames[:, -self._channels :]
-
-    def advance(self, output: Tensor) -> None:
-        """Replace the oldest frame by an output."""
-        if self._valid_start is not None:
-            output = output * self._valid_start
-        if self._history == 1:  # saves a copy
-            self._frames = output
-        else:
-            self._frames = torch.cat([self._frames[:, self._channels :], output], dim=1)
-
-
-def _mean_over_steps(steps: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
-    if len(steps) == 1:
-        return steps[0]
-    means = {name: torch.stack([terms[name] for terms in steps]).mean() for name in steps[0]}
-    return means | {"first_step": steps[0]["total"], "last_step": steps[-1]["total"]}
 
 
 def _normal_like(frames: Tensor, generator: torch.Generator) -> Tensor:

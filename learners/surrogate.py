@@ -18,6 +18,7 @@ import importlib.util
 import json
 import os
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,6 +31,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import Tensor, nn
 
+from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
 from learners.inference.fill_values import without_fills
@@ -40,14 +42,16 @@ from learners.networks import (
     loss_terms,
     on_available_device,
     on_cpu,
+    seeded_rng,
     wants_gpu,
 )
 from learners.state.snapshots import with_weights
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs
+from workflow.context_arrays import context_of, statistics, without_context
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.model_abilities import ChoosesPrecision, ModelAttributes
+from workflow.model_abilities import ChoosesPrecision, ModelAttributes, wants_context
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -97,15 +101,37 @@ class Surrogate:
 
     def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
         """Return the mean loss terms of arrays (samples, ...), without random draws."""
-        terms = self._call(partial(loss_terms, self.model), arrays)
+
+        def terms_of(network: nn.Module, tensors: Any) -> Mapping[str, Tensor]:
+            if wants_context(self.model):
+                tensors = tensors | self._context(arrays)
+            return loss_terms(self.model, network, tensors)
+
+        with self.seeded(int(self.about.get("seed", 0))):
+            terms = self._call(terms_of, arrays)
         return {name: term.item() for name, term in terms.items()}
 
-    def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    def _context(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
+        given = {name: np.asarray(array) for name, array in arrays.items()}
+        scales = statistics(given, self.normaliser, self.moments)
+        return context_tensors(given | scales, int(self.about.get("step", 0)))
+
+    def seeded(self, seed: int | None) -> AbstractContextManager[None]:
+        """Seed the network's random draws within a block. With None, torch's state is used."""
+        if seed is None:
+            return nullcontext()
+        return seeded_rng(int(seed), next(self.network.parameters()).device)
+
+    def predict(
+        self, arrays: Mapping[str, Array], *, seed: int | None = None, draws: int | None = None
+    ) -> dict[str, Array]:
         """Predict a model's targets, such as the next fields or the spectra of particle clouds.
 
         Args:
             arrays: Inputs of shape (samples, ...), by name. A model with `collate` takes a list of
                 samples instead, each a dict of arrays.
+            seed: Makes the draws of a stochastic network repeatable.
+            draws: Predict this many times, which gives the shape (samples, draws, ...).
 
         Returns:
             Predictions of shape (samples, ...), by name. A field is NaN in the invalid cells of the
@@ -115,6 +141,13 @@ class Surrogate:
             DataError: The model has no `predict`, or an array is missing, unknown or has the wrong
                 shape.
         """
+        with self.seeded(seed):
+            if draws is None:
+                return self._predict_once(arrays)
+            drawn = [self._predict_once(arrays) for _ in _count(draws)]
+        return {name: np.stack([one[name] for one in drawn], axis=1) for name in drawn[0]}
+
+    def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         outputs = self.predict_normalised(arrays)
         return {n: self.with_mask(n, self.array(n, y), arrays) for n, y in outputs.items()}
 
@@ -126,6 +159,8 @@ class Surrogate:
         given: Array | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_s: Any = None,
+        seed: int | None = None,
+        draws: int | None = None,
     ) -> Array:
         """Advance a model trained with `NextStep`, feeding it its own output.
 
@@ -138,14 +173,18 @@ class Surrogate:
                 (samples, steps).
             time_s: If the model takes the time, that of the latest initial frame, or
                 (samples, steps) at the end of each step.
+            seed: Makes the draws of a stochastic network repeatable.
+            draws: The number of independent rollouts from each state.
 
         Returns:
-            The frame after each step, (samples, steps, channels, *grid).
+            The frame after each step, (samples, steps, channels, *grid), or with `draws`,
+            (samples, draws, steps, channels, *grid).
 
         Raises:
             DataError: The model cannot take its own output, or an argument does not fit it.
         """
-        return roll_out(
+        once = partial(
+            roll_out,
             self.predict,
             self.about,
             _filled(state),
@@ -155,6 +194,8 @@ class Surrogate:
             time_s=time_s,
             channels=self.examples[INPUT].shape[1] if INPUT in self.examples else None,
         )
+        with self.seeded(seed):
+            return once() if draws is None else np.stack([once() for _ in _count(draws)], axis=1)
 
     @property
     def masks(self) -> bool:
@@ -235,7 +276,7 @@ class Surrogate:
                 )
         ready = {name: self.normalised(name, array) for name, array in ready.items()}
         device = next(self.network.parameters()).device
-        given = {name: needs[name] for name in arrays}
+        given = {name: needs[name] for name in ready}
         masked = field_names(self.model) if self.masks else ()
         return to_tensors(ready, given, where="surrogate", device=device, masked=masked)
 
@@ -270,6 +311,7 @@ class Surrogate:
                 f"The surrogate takes a dict of the arrays {sorted(needs)}, got "
                 f"{type(arrays).__name__}."
             )
+        arrays = without_context(arrays)
         if unknown := sorted(arrays.keys() - set(needs)):
             raise DataError(
                 f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'. See "
@@ -321,6 +363,12 @@ class Surrogate:
         return getattr(self.model, method)
 
 
+def _count(draws: int) -> range:
+    if draws < 1:
+        raise DataError(f"surrogate: draws must be at least 1, got {draws}.")
+    return range(draws)
+
+
 def _filled(values: Array) -> Array:
     """Return an array that has NaN in the masked cells of a masked array."""
     array = np.ma.asarray(values)
@@ -356,7 +404,7 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     place = best_or_all(place)
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = inference_weights(state)
-    about = _build_header(facts, weights, moments) | source_facts(path)
+    about = build_header(facts, weights, moments) | source_facts(path)
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
@@ -471,9 +519,10 @@ def _build_normaliser(about: Mapping[str, Any], *, where: str) -> Any:
     return about["normaliser"] and plugins.build(about["normaliser"], f"{where}: normaliser")
 
 
-def _build_header(
+def build_header(
     facts: Mapping[str, Any], weights: Mapping[str, Array], moments: Mapping[str, Array]
 ) -> dict[str, Any]:
+    """Return `Surrogate.about` from a checkpoint's metadata, without what it says of the source."""
     kept = canonical_specs(facts["kept"])
     model = plugins.build(kept["learners.model"], "learners.model")
     chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
@@ -514,7 +563,8 @@ def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
     places = np.linspace(0, len(intact) - 1, min(len(intact), EXAMPLES)).round().astype(int)
     picked = [intact[place] for place in places]
     samples = [single_step({n: a[i] for n, a in held.items()}, input_frames(about)) for i in picked]
-    return {n: np.stack([sample[n] for sample in samples]) for n in about["arrays"] if n in held}
+    names = [name for name in (*about["arrays"], *context_of(held)) if name in held]
+    return {name: np.stack([sample[name] for sample in samples]) for name in names}
 
 
 def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:

@@ -7,6 +7,7 @@ or after its channels are stacked. NaN marks invalid cells.
 
 from __future__ import annotations
 
+import logging
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -28,10 +29,14 @@ from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, Tim
 from workflow.windows.steps import INPUT, TARGET, channel_range
 from workflow.windows.tracks import Output
 
+log = logging.getLogger(__name__)
+
 VALIDATE_EVERY = 6  # outputs per input frame, so that at least two thirds of all windows train
 MAX_VALUE = 1e150  # float64 cannot hold the variance of larger values
 SINGLE_RANGE = 1e-30, 1e30  # magnitudes that float32 holds well
 SINGLE_SPREAD = 2.0**-8  # of the magnitude; float32 then resolves the spread to 16 bits
+NARROW_RANGE = 2.0**-14  # of a parameter's magnitude; float32 has about 1,000 values in it
+EXACT = "If their difference matters, set float64: true."
 
 
 class _FieldStage:
@@ -248,6 +253,7 @@ class NextStep(_FieldStage):
             times_s=tuple(output.at.time_s for output in steps),
             parameters=tuple(output.parameters for output in steps),
             first_given=self.history * len(newest.values),
+            start_s=inputs[-1].at.time_s if inputs else np.nan,
         )
         return replace(frame, arrays=arrays, targets=targets, parameters=newest.parameters)
 
@@ -278,6 +284,8 @@ class Parameters(_FieldStage):
         time: Append the frame's time [s]. After `NextStep`, values are those of each target.
         name: Name of the output vector.
         append_to: Append one constant channel per value to this array, instead of making a vector.
+        float64: Do not round appended parameters to the type of that array. This doubles its size.
+            A run sets it for an ensemble whose members float32 cannot tell apart.
     """
 
     keeps_references = True
@@ -286,6 +294,7 @@ class Parameters(_FieldStage):
     time: bool = False
     name: str = INPUT
     append_to: str | None = None
+    float64: bool = False
 
     def __post_init__(self) -> None:
         if self.append_to is not None and self.name != INPUT:
@@ -308,12 +317,40 @@ class Parameters(_FieldStage):
         if unrolled and self.append_to != INPUT:
             raise ConfigError(f"With unroll, Parameters can be appended only to '{INPUT}'.")
         array = frame.arrays[self.append_to]
+        interval_s = np.fmax(targets.times_s[0] - targets.start_s, frame.dt_s)
+        if array.dtype == np.float32 and self._may_round(steps[-1], interval_s):
+            steps = [values.astype(np.float32) for values in steps]
         first_given = targets.first_given if unrolled else len(array)
         return _with(frame, {self.append_to: _with_constants(array, first_given, steps)})
 
     def with_names(self, trained: Sequence[str]) -> Parameters:
         """Return the stage that takes a trained model's parameters, whichever others there are."""
-        return replace(self, names=tuple(trained)) if self.names is None else self
+        names = tuple(trained) if self.names is None else self.names
+        return replace(self, names=names, float64=True)  # its samples are not stored
+
+    def for_ranges(self, ranges: Mapping[str, tuple[float, float]]) -> Parameters:
+        """Return the stage for an ensemble with these lowest and highest parameters."""
+        used = [ends for name, ends in ranges.items() if self.names is None or name in self.names]
+        narrow = any(0 < high - low < NARROW_RANGE * abs(high) for low, high in used)
+        return replace(self, float64=True) if narrow and self.append_to else self
+
+    def _may_round(self, values: Array, interval_s: float) -> bool:
+        """Return whether to append values as float32. Warn if that makes different ones equal."""
+        least, most = SINGLE_RANGE
+        if self.float64 or not all(least < abs(value) < most for value in values if value):
+            return False
+        if self.time and interval_s < NARROW_RANGE * abs(values[-1]):
+            return False
+        for i, value in enumerate(values.tolist()):
+            first = self._first_values.setdefault(i, value)
+            if value != first and np.float32(value) == np.float32(first):
+                self._first_values[i] = np.nan  # warn once
+                log.warning("Parameters: %r and %r are equal in float32. %s", first, value, EXACT)
+        return True
+
+    @cached_property
+    def _first_values(self) -> dict[int, float]:
+        return {}
 
     def _values(self, known: Mapping[str, float], time_s: float) -> Array:
         names = sorted(known) if self.names is None else self.names

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from workflow.plugins import parameters_of
 from workflow.protocols import Transform
 from workflow.transform_abilities import supports as supports
 from workflow.types import Array, Frame
@@ -44,6 +45,23 @@ class Encodes(Protocol):
     """A model that maps particle clouds to latent vectors."""
 
     def encode(self, network: Any, arrays: Mapping[str, Any]) -> Any: ...
+
+
+class PassesContextOn(Protocol):
+    """A model whose loss, or inner model, may ask for a context."""
+
+    @property
+    def needs_context(self) -> bool: ...
+
+
+def wants_context(model: object) -> bool:
+    """Return whether a model's samples need `workflow.context_arrays`."""
+    return takes_context(model) or (supports(model, PassesContextOn) and model.needs_context)
+
+
+def takes_context(model: object) -> bool:
+    """Return whether a model's `losses` has a parameter `context`."""
+    return "context" in (parameters_of(getattr(model, "losses", None)) or ())
 
 
 class ModelAttributes:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from workflow import ragged, stored
+from workflow.context_arrays import context_of, statistics, without_context
 from workflow.garbage import collection_paused
 from workflow.protocols import Normaliser
 from workflow.transform_abilities import HasScale, NormalisesByChannel, supports
@@ -63,11 +64,11 @@ class RawSamples:
         """Return uninitialised arrays for `gather`, made by `allocate(shape, dtype)`."""
         return {
             name: allocate(array.shape, np.float32 if array.dtype == np.float64 else array.dtype)
-            for name, array in self.arrays.items()
+            for name, array in without_context(self.arrays).items()
         }
 
     def gather(self, out: dict[str, Array] | None = None) -> dict[str, Array]:
-        """Fill `out`, or new arrays, with the normalised samples.
+        """Fill `out`, or new arrays, with the normalised samples. Any context is added.
 
         Raises:
             PayloadLost: A frame was lost with its machine.
@@ -87,6 +88,9 @@ class RawSamples:
             np.concatenate(parts, out=raw.reshape(-1))
             if self.normaliser is not None or raw is not buffer:
                 buffer[...] = self._normalised(name, np.asarray(raw))
+        context = context_of(self.arrays)
+        if context:
+            return out | context | statistics(self.arrays, self.normaliser, self.moments)
         return out
 
     def _normalised(self, name: str, raw: Array) -> Array:

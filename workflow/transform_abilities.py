@@ -170,6 +170,11 @@ class Unrolls(Transform, Protocol):
         """Return the same stage with a target of a single step."""
 
 
+class AdaptsToRanges(Transform, Protocol):
+    def for_ranges(self, ranges: Mapping[str, tuple[float, float]]) -> Transform:
+        """Return the stage for an ensemble with these lowest and highest parameters."""
+
+
 class NamesParameters(Transform, Protocol):
     def with_names(self, trained: Sequence[str]) -> Transform:
         """Return the same stage for the parameters that a model was trained with."""

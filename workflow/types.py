@@ -299,11 +299,13 @@ class Targets(NamedTuple):
         times_s: The time of each.
         parameters: The simulation's parameters at each.
         first_given: The channel of "input" at which the fields given for each of them begin.
+        start_s: The time of the newest input frame; NaN if there is none.
     """
 
     times_s: tuple[float, ...]
     parameters: tuple[Mapping[str, float], ...]
     first_given: int
+    start_s: float = float("nan")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -32,8 +32,9 @@ from learners.evaluation.metrics import direction_accuracy
 from learners.evaluation.predictors import ModelPredictor
 from workflow import plugins
 from workflow.evaluation.checkpoint_samples import replay_samples
-from workflow.evaluation.evaluate import TrainedRun, find_trained_run, make_samples
+from workflow.evaluation.evaluate import make_samples
 from workflow.evaluation.spectrum_axes import spectrum_axes
+from workflow.evaluation.trained import TrainedRun, find_trained_run
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.types import Sample
 from workflow.utils.progress import Progress

@@ -125,7 +125,7 @@ def faults(members: int) -> list[dict[str, Any]]:
 
 
 def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
-    """Compare Sobol with offline training, and the adaptive design with Sobol, inline."""
+    """Compare Sobol with offline training, inline."""
     torch.set_num_threads(1)
     errors = defaultdict(list)
     for seed in range(seeds):
@@ -133,7 +133,6 @@ def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
         steps = config["learners"]["schedule"]["T_max"]
         keep_all = f"replay.reservoir={members * OUTPUTS}"
         cases = {
-            "adaptive": [keep_all, "source.ensemble.design=adaptive"],
             "half of the samples in replay": [],
             "half of the steps after the end": [
                 keep_all,
@@ -153,16 +152,12 @@ def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
                 _, summary = launch(config, *overrides, out=folder, inline=True)
                 saved = resume.find(Path(folder))
             x, y = _data(summary, held_out=True)
-            errors[case].append(_errors(_predict(config, saved, x), y))
-        errors["offline"].append(_errors(_offline(config, summary, x), y))
-        print(f"seed {seed}:", ", ".join(f"{case} {e[-1][0]:.2f} %" for case, e in errors.items()))
-    means = {case: np.mean(values, axis=0).tolist() for case, values in errors.items()}
-    sobol, adaptive, offline = means["Sobol"], means.pop("adaptive"), means.pop("offline")
-    return [
-        *(row(f"error, {case}", "%", e[0], "offline", offline[0]) for case, e in means.items()),
-        row("error, adaptive", "%", adaptive[0], "Sobol", sobol[0]),
-        row("worst member, adaptive", "%", adaptive[1], "Sobol", sobol[1]),
-    ]
+            errors[case].append(_error(_predict(config, saved, x), y))
+        errors["offline"].append(_error(_offline(config, summary, x), y))
+        print(f"seed {seed}:", ", ".join(f"{case} {e[-1]:.2f} %" for case, e in errors.items()))
+    means = {case: float(np.mean(values)) for case, values in errors.items()}
+    offline = means.pop("offline")
+    return [row(f"error, {case}", "%", error, "offline", offline) for case, error in means.items()]
 
 
 def _data(summary: dict[str, Any], *, held_out: bool) -> tuple[Array, Array]:
@@ -177,10 +172,9 @@ def _data(summary: dict[str, Any], *, held_out: bool) -> tuple[Array, Array]:
     return np.array(x, np.float32), np.array(y, np.float32)
 
 
-def _errors(predicted: Array, true: Array) -> tuple[float, float]:
-    """Return the RMS error of all members and of the worst, in % of the standard deviation."""
-    by_member = ((predicted - true) ** 2).reshape(-1, OUTPUTS * CELLS**2).mean(axis=1) / true.var()
-    return 100 * float(by_member.mean()) ** 0.5, 100 * float(by_member.max()) ** 0.5
+def _error(predicted: Array, true: Array) -> float:
+    """Return the RMS error in % of the standard deviation."""
+    return 100 * float(np.sqrt(np.square(predicted - true).mean() / true.var()))
 
 
 def _predict(config: dict[str, Any], saved: resume.LoadedCheckpoint, x: Array) -> Array:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from workflow.context_arrays import without_context
 from workflow.recipes import BatchRecipe
 from workflow.types import Array, Batch
 
@@ -66,7 +67,7 @@ def prefetcher(item: Batch | BatchRecipe, device: torch.device) -> Callable[[], 
     # PyTorch reuses pinned memory once it is released and its copy has ended.
     pinned = {
         name: torch.empty(array.shape, dtype=torch.float32, pin_memory=True)
-        for name, array in arrays_of(item).items()
+        for name, array in without_context(arrays_of(item)).items()
         if array.dtype in (np.float32, np.float64)
     }
     return partial(_prefetch, item, pinned, _copy_stream(device), device)

@@ -25,6 +25,7 @@ from learners.deploy.reconstruction import (
 )
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
 from learners.state.snapshots import WEIGHTS, copy_weights
+from workflow.context_arrays import context_of
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
@@ -288,6 +289,7 @@ def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Arra
     samples = [sample for sample in samples if names and names.keys() <= sample.keys()]
     if not samples:
         return {}
+    names = {**names, **dict.fromkeys(context_of(samples[0]), np.float64)}
     shapes = [tuple(sample[name].shape for name in names) for sample in samples]
     usual = Counter(shapes).most_common(1)[0][0]
     alike = [sample for sample, shape in zip(samples, shapes, strict=True) if shape == usual]

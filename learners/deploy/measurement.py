@@ -16,6 +16,7 @@ from learners.components.distances import Sliced
 from learners.deploy.methods import NOISE, Output, call_methods
 from learners.networks import infer
 from learners.surrogate import Surrogate
+from workflow.context_arrays import context_of
 from workflow.model_abilities import Draws, ModelAttributes, supports
 from workflow.types import Array
 
@@ -124,7 +125,8 @@ def _latencies_ms(versions: Mapping[str, Version], batch: Batch) -> dict[str, fl
 
 
 def _needed(surrogate: Surrogate, batch: Batch) -> Batch:
-    return {name: batch[name] for name in surrogate.model.needs() if name in batch}
+    needed = {name: batch[name] for name in surrogate.model.needs() if name in batch}
+    return needed | context_of(batch)
 
 
 def _batch_size(batch: Batch) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ import torch
 from onnx import numpy_helper
 
 from learners.data.inputs import to_tensors
+from learners.networks import seeded_rng
 from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, under
 from workflow.errors import CheckpointError, DataError
 from workflow.types import Array
@@ -112,8 +114,13 @@ class OnnxSurrogate(Surrogate):
     def __repr__(self) -> str:
         return f"OnnxSurrogate({self.about['onnx']})"
 
-    def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        return self._results("predict", arrays) or super().predict(arrays)
+    def seeded(self, seed: int | None) -> AbstractContextManager[None]:
+        """Like that of `Surrogate`, without building the network. A graph draws nothing."""
+        device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")  # type: ignore[no-untyped-call]
+        return nullcontext() if seed is None else seeded_rng(int(seed), device)
+
+    def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        return self._results("predict", arrays) or super()._predict_once(arrays)
 
     def encode(self, arrays: Mapping[str, Array]) -> Array:
         found = self._results("encode", arrays)

@@ -22,6 +22,7 @@ from learners.inference.fill_values import without_fills
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
 from workflow import plugins, stored
+from workflow.context_arrays import is_context
 from workflow.errors import CheckpointError, DataError
 from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.protocols import Transform
@@ -102,6 +103,12 @@ class Predictor:
         with _naming_the_flag(), deterministic_torch(self._threads):
             self._surrogate = surrogate.load(path, trust=self._trust)
         self.about, self.masks = self._surrogate.about, self._surrogate.masks
+
+    def surrogate(self) -> surrogate.Surrogate:
+        """Return the model; raise CheckpointError if its code is not trusted."""
+        with _naming_the_flag():
+            _ = self._surrogate.model
+        return self._surrogate
 
     def chain(self) -> tuple[Transform, ...]:
         """Build the run's transforms, without data augmentation and random patches."""
@@ -244,7 +251,9 @@ class Predictor:
         if self.about.get("onnx"):
             return self._surrogate.predict(batch)
         outputs = {}
-        for name, output in self._surrogate.predict_normalised(batch).items():
+        with self._surrogate.seeded(seed):
+            normalised = self._surrogate.predict_normalised(batch)
+        for name, output in normalised.items():
             try:
                 values = self._surrogate.array(name, output)
                 outputs[name] = self._surrogate.with_mask(name, values, batch)
@@ -256,7 +265,8 @@ class Predictor:
         return {self._cloud: self._surrogate.draw(batch, clouds=self._draws, seed=seed)}
 
     def _as_batch(self, arrays: Arrays) -> dict[str, Array]:
-        return {name: np.asarray(a)[None] for name, a in arrays.items() if name in self._needs}
+        names = [name for name in arrays if name in self._needs or is_context(name)]
+        return {name: np.asarray(arrays[name])[None] for name in names}
 
     def _normalised(self, name: str, batch: Array) -> Any:
         if (normaliser := self._surrogate.normaliser) is not None:

@@ -12,7 +12,7 @@ timing nor on the number of workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -224,9 +224,7 @@ def _record(
     def note(made: list[Call], _: nn.Module, args: Any, kwargs: Any) -> None:
         made.append(_copy((args, kwargs)))
 
-    run: Callable[..., Any] = (
-        partial(call_methods, model) if declared_methods(model) else model.losses
-    )
+    methods = declared_methods(model)
     with ExitStack() as stack, seeded_rng(0, torch.device("cpu")):
         for path, made in calls.items():
             register = network.get_submodule(path).register_forward_pre_hook
@@ -236,7 +234,10 @@ def _record(
         stack.callback(attention.set_fastpath_enabled, attention.get_fastpath_enabled())
         attention.set_fastpath_enabled(False)
         for batch in batches:
-            infer(partial(run, network, surrogate.tensors(batch), declared_methods(model) or None))
+            if methods:
+                infer(partial(call_methods, model, network, surrogate.tensors(batch), methods))
+            else:
+                surrogate.losses(batch)
     return calls
 
 

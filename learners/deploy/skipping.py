@@ -22,9 +22,10 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from learners.networks import eval_mode, infer
+from learners.networks import eval_mode, infer, loss_terms
 from learners.protocols import Model
 from workflow.errors import ConfigError
+from workflow.model_abilities import wants_context
 
 Kind = Literal["block", "branch"]  # a module that computes x + f(x), or only the f of such a sum
 Blocks = Mapping[str, Kind]  # by module name, in the order of execution
@@ -138,6 +139,10 @@ class StochasticSkipping:
     def needs(self) -> Mapping[str, tuple[int | None, ...] | None]:
         return self.model.needs()
 
+    @property
+    def needs_context(self) -> bool:
+        return wants_context(self.model)
+
     def build(self) -> nn.Module:
         return self.model.build()
 
@@ -145,17 +150,17 @@ class StochasticSkipping:
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> Any:
         if generator is None or not self.rate:
-            return self.model.losses(network, arrays, generator)
+            return loss_terms(self.model, network, arrays, generator)
         if FOUND not in vars(network):
             copies = {name: array.clone() for name, array in arrays.items()}
-            found = find_blocks(network, lambda: self.model.losses(network, copies, None))
+            found = find_blocks(network, lambda: loss_terms(self.model, network, copies))
             every_kth(found, 2)  # refuses a network with nothing to skip
             vars(network)[FOUND] = list(found.items())[1:]
         blocks = vars(network)[FOUND]
         draws = torch.rand(len(blocks), generator=generator, device=generator.device).tolist()
         chosen = dict(block for block, draw in zip(blocks, draws, strict=True) if draw < self.rate)
         with skipping(network, chosen):
-            return self.model.losses(network, arrays, generator)
+            return loss_terms(self.model, network, arrays, generator)
 
 
 # ---------------------------------------------------------------- finding blocks

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from torch import nn
 
 from learners.evaluation import metrics
 from learners.evaluation.baselines import (
@@ -250,7 +251,7 @@ class Evaluation:
     Args:
         samples: Samples to evaluate, not normalised.
         model: Model plug-in; see `EvaluableModel`.
-        state: Learner state that contains the weights.
+        state: A learner state that contains the weights, or the network that has them.
         normaliser: The run's normaliser, if any.
         moments: The normaliser's statistics.
         draws: Clouds to sample per box.
@@ -270,7 +271,7 @@ class Evaluation:
         samples: Sequence[Sample],
         *,
         model: Any,
-        state: Mapping[str, Array],
+        state: Mapping[str, Array] | nn.Module,
         normaliser: Normaliser | None,
         moments: Mapping[str, Array],
         draws: int,

@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,9 @@ import numpy as np
 from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
 from learners.surrogate import Surrogate
+from workflow.context_arrays import context_of
 from workflow.errors import DataError
+from workflow.scores import crps
 from workflow.types import Array
 from workflow.windows.rollout import Rollout, masked_like
 from workflow.windows.steps import INPUT
@@ -24,6 +27,9 @@ Arrays = Mapping[str, Array]
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
 DOUBLE_ROUNDING = 2.0**-44
 SHOWN_STEPS = 8
+TRIAL_DRAWS = 8  # that tell whether a model is stochastic
+SAME_DRAW = 1e-5  # of the target's standard deviation, for kernels whose rounding varies
+ENSEMBLE_COLUMNS = ("crps", "spread", "mean_error")
 
 
 def vrmse(prediction: Array, truth: Array) -> Array:
@@ -50,40 +56,64 @@ def vrmse(prediction: Array, truth: Array) -> Array:
     return np.asarray(np.where(np.isfinite(error), error, np.inf) / spread)
 
 
-def make_predictor(
-    model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, target: str
-) -> Callable[[Arrays], Array]:
-    """Return a function from the inputs of one sample to its predicted target, in their units."""
-    surrogate = _surrogate(model, state, normaliser, moments, seed)
-    inputs = [name for name in model.needs() if name != target]
-    return lambda arrays: surrogate.predict({n: arrays[n][None] for n in inputs})[target][0]
+def ensemble_scores(draws: Array, truth: Array) -> Array:
+    """Return `ENSEMBLE_COLUMNS` per channel, (3, channels), in the units of `vrmse`.
+
+    The spread of the draws (draws, channels, *grid) is corrected for their number. It then equals
+    the error of their mean if the truth behaves like another draw.
+    """
+    count = len(draws)
+    errors = draws.astype(np.float64) - truth
+    spread = errors.std(axis=0, ddof=1) * math.sqrt((count + 1) / count)
+    cells = crps(errors, np.zeros(())).reshape(len(truth) if truth.ndim > 1 else 1, -1)
+    valid = ~np.isnan(truth).reshape(cells.shape)
+    mean_crps = cells.sum(axis=1, where=valid) / valid.sum(axis=1).clip(1)
+    uniform_crps = np.broadcast_to(mean_crps[:, None], cells.shape).reshape(truth.shape)
+    return np.stack([vrmse(truth + e, truth) for e in (uniform_crps, spread, errors.mean(axis=0))])
 
 
-def _surrogate(model: Any, state: Arrays, normaliser: Any, moments: Arrays, seed: int) -> Surrogate:
+def make_surrogate(
+    model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, step: int = 0
+) -> Surrogate:
+    """Return the model of a checkpoint, for test data that may have invalid cells."""
     model = on_available_device(model)
-    network = with_weights(build_network(model, seed), state).eval()
-    about = {"source": {"masked": True}}  # test data may have invalid cells
     return Surrogate(
         model=model,
-        network=network,
-        about=about,
+        network=with_weights(build_network(model, seed), state).eval(),
+        about={"source": {"masked": True}, "seed": seed, "step": step},
         examples={},
         normaliser=normaliser,
         moments=moments,
     )
 
 
-class LossEvaluation:
-    """Averages a model's own loss terms, for outputs that only its loss can compare with a target.
+class SamplePredictor:
+    """Maps the inputs of one sample to its target, in their units. Each call has a new seed."""
 
-    The arguments are those of `make_predictor`.
-    """
+    def __init__(self, surrogate: Surrogate, target: str, seed: int) -> None:
+        self._surrogate = surrogate
+        self._target = target
+        self._inputs = [name for name in surrogate.model.needs() if name != target]
+        self._rng = np.random.default_rng(seed)
 
-    def __init__(
-        self, model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, target: str
-    ) -> None:
-        self._surrogate = _surrogate(model, state, normaliser, moments, seed)
-        self._needs, self._target = [*model.needs()], target
+    def __call__(self, arrays: Arrays) -> Array:
+        batch = {name: arrays[name][None] for name in self._inputs}
+        outputs = self._surrogate.predict(batch, seed=int(self._rng.integers(2**62)))
+        return np.asarray(outputs[self._target][0])
+
+    def is_stochastic(self, arrays: Arrays) -> bool:
+        """Return whether the predictions for a sample differ by more than rounding."""
+        first, *others = (self(arrays) for _ in range(TRIAL_DRAWS))
+        rounding = SAME_DRAW * np.nanstd(arrays[self._target])
+        return any((np.abs(other - first) > rounding).any() for other in others)
+
+
+class MeanLosses:
+    """Averages a model's loss terms, for outputs that only its loss can compare with a target."""
+
+    def __init__(self, surrogate: Surrogate, target: str) -> None:
+        self._surrogate = surrogate
+        self._needs, self._target = [*surrogate.model.needs()], target
         self._terms: list[dict[str, float]] = []
 
     def is_needed(self, arrays: Arrays) -> bool:
@@ -94,7 +124,8 @@ class LossEvaluation:
 
     def add(self, arrays: Arrays) -> None:
         """Score a sample."""
-        self._terms.append(self._surrogate.losses({n: arrays[n][None] for n in self._needs}))
+        names = [*self._needs, *context_of(arrays)]
+        self._terms.append(self._surrogate.losses({name: arrays[name][None] for name in names}))
 
     def write(self, folder: Path) -> str:
         """Save losses.json, with null for values that are not finite, and return a table."""
@@ -109,11 +140,11 @@ class LossEvaluation:
 
 @dataclass
 class _Trajectory:
-    """A rollout of one sample, and where it stands."""
+    """The rollouts of one sample, one per draw, and where they stand."""
 
     rollout: Rollout
     given: Arrays  # the inputs of the last step, without the frames
-    prediction: Array  # of that step
+    prediction: Array  # of that step, (draws, channels, *grid)
     position: int
 
 
@@ -121,11 +152,12 @@ class FieldEvaluation:
     """Accumulates errors over samples, holding one rollout per trajectory in memory.
 
     Args:
-        predict: See `make_predictor`.
+        predict: A `SamplePredictor`.
         target: Name of the predicted array.
         history: Frames of the target at the start of "input"; 0 if it has none.
         horizon: Steps after which a rollout restarts from the truth.
         interpolate: Whether inputs that are uniform in space change linearly between samples.
+        draws: Predictions per sample. With several, "model" is the mean error of a single one.
     """
 
     def __init__(
@@ -136,14 +168,18 @@ class FieldEvaluation:
         history: int,
         horizon: int,
         interpolate: bool = True,
+        draws: int = 1,
     ) -> None:
+        self._draws = draws
+        self._columns = ("model", "persistence") if history else ("model",)
+        self._ensemble_columns = ENSEMBLE_COLUMNS if draws > 1 else ()
         self._predict = predict
         self._target = target
         self._history = history
         self._horizon = horizon
         self._interpolate = interpolate
         self._trajectories: dict[Hashable, _Trajectory] = {}
-        self._errors: dict[int, list[Array]] = {}  # steps -> (model and persistence, channels)
+        self._errors: dict[int, list[Array]] = {}  # steps -> (columns, channels)
         self._example: tuple[Array, Array] | None = None
 
     @np.errstate(all="ignore")  # a rollout may diverge
@@ -156,23 +192,23 @@ class FieldEvaluation:
         """
         truth = arrays[self._target]
         inputs = {name: array for name, array in arrays.items() if name != self._target}
-        prediction = self._predict(inputs)
-        if prediction.shape != truth.shape:
+        prediction = np.stack([self._predict(inputs) for _ in range(self._draws)])
+        if prediction.shape[1:] != truth.shape:
             raise DataError(
-                f"The model predicts shape {prediction.shape}, but the target has {truth.shape}."
+                f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
             )
-        self._example = truth, prediction
+        self._example = truth, prediction[0]
         if not self._history:
             self._score(1, truth, prediction)
             return
         end = self._history * len(truth)  # of the frames in the input
         given = {**inputs, INPUT: inputs[INPUT][end:]}
-        fresh = Rollout(inputs[INPUT][None, :end], self._history)
+        fresh = Rollout(inputs[INPUT][None, :end].repeat(self._draws, axis=0), self._history)
         if scored:
             self._score(1, truth, prediction, fresh.start[0])
         running = self._trajectories.get(trajectory)
         if running is None or not self._can_reach(running, given, position):
-            fresh.advance(prediction[None])
+            fresh.advance(prediction)
             self._trajectories[trajectory] = _Trajectory(fresh, given, prediction, position)
             return
         self._advance(running, given, position)
@@ -195,16 +231,21 @@ class FieldEvaluation:
         for left in reversed(range(steps)):
             if not rollout.diverged:
                 now = _between(given, running.given, left / steps)
-                inputs = rollout.next_input(now[INPUT][None])[0]
-                running.prediction = self._predict({**now, INPUT: inputs})
-            rollout.advance(running.prediction[None])
+                inputs = rollout.next_input(now[INPUT][None].repeat(self._draws, axis=0))
+                running.prediction = np.stack([self._predict({**now, INPUT: x}) for x in inputs])
+            rollout.advance(running.prediction)
         running.given = given
         running.position = position
 
-    def _score(self, steps: int, truth: Array, *predictions: Array) -> None:
-        for start in predictions[1:]:  # nothing is predicted where it was invalid
+    def _score(self, steps: int, truth: Array, draws: Array, start: Array | None = None) -> None:
+        if start is not None:  # nothing is predicted where it was invalid
             truth = masked_like(start, truth)
-        self._errors.setdefault(steps, []).append(np.stack([vrmse(p, truth) for p in predictions]))
+        columns = [np.mean([vrmse(draw, truth) for draw in draws], axis=0)]
+        if start is not None:
+            columns.append(vrmse(start, truth))
+        if self._ensemble_columns:
+            columns.extend(ensemble_scores(draws, truth))
+        self._errors.setdefault(steps, []).append(np.stack(columns))
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
         """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
@@ -214,12 +255,14 @@ class FieldEvaluation:
         if len(channels) != first.shape[2]:
             channels = [f"channel {i}" for i in range(first.shape[2])]
         later = [errors for steps, some in self._errors.items() if steps > 1 for errors in some]
+        means = partial(_means, columns=(*self._columns, *self._ensemble_columns))
         return {
             "format": 1,
-            "one_step": _means(first),
-            "rollout": _means(np.stack(later)) if later else None,
-            "channels": {name: _means(first[..., i : i + 1]) for i, name in enumerate(channels)},
-            "steps": {n: _means(np.stack(self._errors[n])) for n in sorted(self._errors)},
+            **({"draws": self._draws} if self._ensemble_columns else {}),
+            "one_step": means(first),
+            "rollout": means(np.stack(later)) if later else None,
+            "channels": {name: means(first[..., i : i + 1]) for i, name in enumerate(channels)},
+            "steps": {n: means(np.stack(self._errors[n])) for n in sorted(self._errors)},
         }
 
     def text(self, results: Mapping[str, Any]) -> str:
@@ -235,6 +278,11 @@ class FieldEvaluation:
         for name, means in rows:
             cells = (f"{v:.4g}" if isinstance(v, float) else str(v) for v in means.values())
             lines.append(f"{name:20}" + "".join(f"{c.replace('nan', '-'):>13}" for c in cells))
+        if self._ensemble_columns:
+            lines.append(
+                f"The model is stochastic; {self._draws} draws were scored. If it is calibrated, "
+                "their spread equals mean_error, the error of their mean."
+            )
         return "\n".join(lines)
 
     def write(self, folder: Path, results: Mapping[str, Any]) -> None:
@@ -254,7 +302,7 @@ class FieldEvaluation:
         figure = Figure(figsize=(14, 3.5), layout="constrained")
         curves, *panels = (figure.add_subplot(1, 4, i + 1) for i in range(4))
         steps = results["steps"]
-        for name in ("model", "persistence") if self._history else ("model",):
+        for name in (*self._columns, *self._ensemble_columns):
             curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()
@@ -287,9 +335,9 @@ def _is_uniform(array: Array) -> bool:
     return not np.ptp(np.nan_to_num(array), axis=tuple(range(1, array.ndim))).any()
 
 
-def _means(errors: Array) -> dict[str, float]:
-    """Average errors (samples, predictors, channels) where they are defined."""
+def _means(errors: Array, columns: Sequence[str]) -> dict[str, float]:
+    """Average errors (samples, columns, channels) where they are defined."""
     defined = ~np.isnan(errors[:, 0])
     means = [float(e[defined].mean()) if defined.any() else math.nan for e in errors.swapaxes(0, 1)]
-    named = dict(zip(("model", "persistence"), means, strict=False))
+    named = dict(zip(columns, means, strict=True))
     return {**named, "samples": int(defined.any(axis=1).sum())}

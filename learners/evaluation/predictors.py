@@ -70,7 +70,7 @@ class ModelPredictor:
     def __init__(
         self,
         model: Any,
-        state: Mapping[str, Array],
+        state: Mapping[str, Array] | torch.nn.Module,
         scale: Scaler,
         *,
         draws: int,
@@ -95,7 +95,9 @@ class ModelPredictor:
         self.infers_clouds = supports(model, Draws) or predicts_cloud(model)
         self._others = tuple(name for name in needs if name != self.cloud)
         self.spectra = self._others if attributes.spectra is None else attributes.spectra
-        self._network = with_weights(build_network(model, seed), state).eval()
+        if not isinstance(state, torch.nn.Module):
+            state = with_weights(build_network(model, seed), state)
+        self._network = state.eval()
         self._device = next(self._network.parameters()).device
         self._draws = draws
         self._generator = torch.Generator().manual_seed(seed)

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.data.prefetch import DeviceCopy
 from learners.networks import build_network, eval_mode, loss_terms, on_cpu, seeded_rng, wants_gpu
@@ -31,9 +32,10 @@ from learners.state.snapshots import (
     with_weights,
 )
 from workflow import ragged
+from workflow.context_arrays import context_of
 from workflow.digests import digest_of
 from workflow.errors import ConfigError
-from workflow.model_abilities import ModelAttributes
+from workflow.model_abilities import ModelAttributes, wants_context
 from workflow.protocols import LAST_STEP
 from workflow.types import Array
 
@@ -83,7 +85,9 @@ class ModelReplica:
         shapes = self._declared_shapes()
         if not lazy_weights(self._network):
             self._attach()
-        elif shapes is not None and not ragged.collates(self._model):
+        elif shapes is not None and not (
+            ragged.collates(self._model) or wants_context(self._model)
+        ):
             self.prepare({name: np.zeros((1, *shape)) for name, shape in shapes.items()})
         else:
             self._try_optimizer()
@@ -120,7 +124,8 @@ class ModelReplica:
     def _materialise(self, network: torch.nn.Module, arrays: Mapping[str, Array]) -> None:
         tensors = self._tensors(arrays, where="lazy layers")
         if not ragged.is_ragged(arrays):  # learners see different batches, so use only the shapes
-            tensors = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()}
+            context = {name: tensor[[0, 0]] for name, tensor in context_of(tensors).items()}
+            tensors = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()} | context
         with (
             deterministic_torch(self._threads),
             seeded_rng(self._seed, self.device),
@@ -158,6 +163,7 @@ class ModelReplica:
         *,
         where: str,
         copies: dict[str, DeviceCopy] | None = None,
+        step: int | None = None,
     ) -> dict[str, Tensor]:
         """Return the model's input tensors; raise DataError if an array is invalid."""
         where = f"{self.name}, {where}"
@@ -166,7 +172,8 @@ class ModelReplica:
                 self._model, ragged.split(arrays), where=where, device=self.device
             )
             return batch
-        return to_tensors(
+        context = context_tensors(arrays, self.last_step + 1 if step is None else step)
+        return context | to_tensors(
             arrays,
             self._model.needs(),
             where=where,

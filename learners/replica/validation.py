@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -14,10 +14,13 @@ from torch import Tensor
 
 from learners.data.inputs import field_names, to_tensors, without_cloud
 from learners.networks import eval_mode, infer, loss_terms, seeded_rng
+from learners.replica.callbacks import Callbacks
 from learners.replica.model_replica import ModelReplica
 from learners.state.buffers import Buffers
 from learners.state.snapshots import with_weights
 from workflow import ragged
+from workflow.callbacks import CallbackRequest, CallbackResults
+from workflow.context_arrays import without_context
 from workflow.model_abilities import (
     Draws,
     ModelAttributes,
@@ -120,11 +123,24 @@ class ValidatingReplica(ModelReplica):
             outputs = infer(partial(model.predict, self._network, tensors))
             return {name: t.detach().float().cpu().numpy().copy() for name, t in outputs.items()}
 
+    def run_callbacks(
+        self, request: CallbackRequest, state: Mapping[str, Array] | None = None
+    ) -> CallbackResults:
+        """Call a config's callbacks with the learner's weights, or with those of a `state`."""
+        weights = inference_weights(self.view_state() if state is None else state)
+        with self._model_kernels(), seeded_rng(self._seed, self.device):
+            copy_network = partial(with_weights, self._network, weights)
+            return self._callbacks.run(request, weights, copy_network)
+
+    @cached_property
+    def _callbacks(self) -> Callbacks:
+        return Callbacks(self._model)
+
     def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
         """Generate particle clouds for a preview; see `workflow.protocols.Imagines`."""
         try:
             self.prepare(arrays)
-            return self._generate(self._tensors(arrays, where="model preview"))
+            return self._generate(self._tensors(without_context(arrays), where="model preview"))
         except Exception as e:  # a failure in model code should only cost the preview
             log.warning("%s could not generate preview particles: %r", self.name, e)
             return {"way": f"{type(self._model).__name__} failed to generate particles ({e!r})"}

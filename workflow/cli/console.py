@@ -188,7 +188,10 @@ def _only_weights(newest: Mapping[str, Any] | None) -> dict[str, str]:
 
 
 def _best(found: Mapping[str, Any] | None) -> dict[str, str]:
-    return {"best": f"step {found['step']}, held-out loss {found['loss']:.4g}"} if found else {}
+    if not found:
+        return {}
+    criterion = found.get("criterion", "held-out loss")
+    return {"best": f"step {found['step']}, {criterion} {found['loss']:.4g}"}
 
 
 def _devices(summary: Mapping[str, Any]) -> dict[str, str]:

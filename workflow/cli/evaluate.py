@@ -8,8 +8,8 @@ from pathlib import Path
 from workflow.streams.sst.tuning import keep_freed_memory
 
 WHAT = "evaluate a trained model on unseen data"
-EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, the folder of a run
-that recorded its stream, or a config whose producer or ensemble is then run. It passes through the
+EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, plain arrays, the folder of
+a run that recorded its stream, or a config whose source is then read or run. It passes through the
 run's transforms. Several are scored together. A series that only adds records, such as radiation,
 follows its simulation: --on simData.bp5 radiation.bp5.
 
@@ -18,12 +18,13 @@ examples:
   billow simulate configs/khi-inversion.yaml --out unseen.bp5 seed=1001
   billow evaluate runs/khi-inversion-20260101-120000 --on unseen.bp5 --plot
   billow evaluate runs/a/checkpoints/step-000400 --on unseen.bp5 --trained-on seen.bp5 --draws 100
+  billow evaluate model.onnx --on unseen.h5
 """
 
 
 def add_options(command: argparse.ArgumentParser) -> None:
     """Add the command's arguments to its parser."""
-    command.add_argument("source", type=Path, metavar="RUNFOLDER|CHECKPOINT")
+    command.add_argument("source", type=Path, metavar="RUNFOLDER|CHECKPOINT|EXPORT")
     command.add_argument(
         "--on",
         type=Path,
@@ -50,7 +51,10 @@ def add_options(command: argparse.ArgumentParser) -> None:
     )
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
     command.add_argument(
-        "--draws", type=int, default=20, help="posterior draws per box (default: 20)"
+        "--draws", type=int, default=20, help="draws of a stochastic model per box (default: 20)"
+    )
+    command.add_argument(
+        "--trust", action="append", metavar="PACKAGE", help="a package that an export may import"
     )
     command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
     command.add_argument("--plain", action="store_true", help="print lines, not live progress")
@@ -70,5 +74,6 @@ def run(options: argparse.Namespace) -> int:
         plot=options.plot,
         plain=options.plain,
         rollout=options.rollout,
+        trust=options.trust or (),
     )
     return 0

@@ -23,6 +23,7 @@ from workflow.config.section import (
     CountOrZero,
     Location,
     Name,
+    PlugIn,
     Seconds,
     SmallCount,
     Text,
@@ -31,6 +32,8 @@ from workflow.plugins import (
     MAX_SIZE,
     show,
 )
+
+DESIGNS = ("grid", "list", "sobol", "latin", "adaptive")
 
 
 def _parameter_value(value: Any) -> Any:
@@ -85,6 +88,14 @@ def _check_axis(given: Any) -> Any:
     return [_parameter_value(value) for value in given]
 
 
+def _check_design(given: Any) -> Any:
+    if isinstance(given, str) and ":" in given:
+        return {"use": given}
+    if not (isinstance(given, dict | None) or given in DESIGNS):
+        raise ValueError(f"must be one of {', '.join(DESIGNS)}, or a plug-in (got {show(given)})")
+    return given
+
+
 class EnsembleConfig(ConfigSection):
     """Many simulations that feed one run; see [ensembles](ensembles.md)."""
 
@@ -98,8 +109,11 @@ class EnsembleConfig(ConfigSection):
     members: Count | list[dict[Name, ParameterValue]] | None = Field(
         None, description="Number of members to sample, or the parameters of each member."
     )
-    design: Literal["grid", "list", "sobol", "latin", "adaptive"] | None = Field(
-        None, description="By default `sobol` for a number of `members`, and `grid` without them."
+    design: Annotated[str | PlugIn | None, BeforeValidator(_check_design)] = Field(
+        None,
+        description="`grid`, `list`, `sobol`, `latin`, `adaptive`, or a "
+        "[plug-in](research.md#steering). By default `sobol` for a number of `members`, and `grid` "
+        "without them.",
     )
     concurrency: SmallCount = Field(4, description="Number of members that run at once.")
     order: Literal["fixed", "arrival"] = Field(
@@ -125,6 +139,24 @@ class EnsembleConfig(ConfigSection):
             return self.members if isinstance(self.members, int) else len(self.members)
         axes = self.parameters.values()
         return math.prod(len(axis) if isinstance(axis, list) else axis.count or 0 for axis in axes)
+
+    @property
+    def is_steered(self) -> bool:
+        """Whether the training losses determine the members."""
+        return self.design == "adaptive" or isinstance(self.design, dict)
+
+    @property
+    def ranges(self) -> dict[str, tuple[float, float]]:
+        """The lowest and the highest value of each numeric parameter."""
+        axes = dict(self.parameters)
+        if isinstance(self.members, list):
+            axes = {name: [member[name] for member in self.members] for name in self.members[0]}
+        ranges = {}
+        for name, axis in axes.items():
+            values = axis if isinstance(axis, list) else [axis.min, axis.max]
+            if not any(isinstance(value, str) for value in values):
+                ranges[name] = min(values), max(values)
+        return ranges
 
     @model_validator(mode="after")
     def _one_design(self) -> EnsembleConfig:

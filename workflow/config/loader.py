@@ -73,6 +73,9 @@ class Config(ConfigSection):
     limits: LimitsConfig = Field(LimitsConfig(), description="Stopping conditions.")
     cluster: ClusterConfig = Field(ClusterConfig(), description="Ray cluster and resources.")
     diagnosis: DiagnosisConfig = Field(DiagnosisConfig(), description="Telemetry and diagnosis.")
+    callbacks: list[PlugIn] = Field(
+        [], description="[Code](research.md#callbacks) that sees the model at each validation."
+    )
     loggers: list[PlugIn] = Field([], description="[Trackers](monitoring.md#loggers) of metrics.")
     faults: list[FaultConfig] = Field([], description="Faults to inject, for testing.")
 

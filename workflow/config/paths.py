@@ -20,7 +20,10 @@ from workflow.streams.files.series import ENDINGS, series_exists
 
 PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
-_SOURCE_KEY = re.compile(r"source\.(contact|producer\.path|secondary_streams\.([^.]+|.+\.contact))")
+_SOURCE_KEY = re.compile(
+    r"source\.(contact|producer\.path|secondary_streams\.([^.]+|.+\.contact))"
+    r"|validation\.data(\.\d+)?"
+)
 
 
 @dataclass(frozen=True)

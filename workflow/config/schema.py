@@ -9,6 +9,7 @@ import logging
 from typing import Annotated, Literal
 
 from pydantic import (
+    BeforeValidator,
     Field,
     field_validator,
     model_validator,
@@ -21,6 +22,7 @@ from workflow.config.section import (
     CountOrZero,
     Devices,
     Kind,
+    Location,
     Name,
     PlugIn,
     Rate,
@@ -79,6 +81,10 @@ class TransformsConfig(ConfigSection):
     )
 
 
+def _as_list(given: object) -> object:
+    return [given] if isinstance(given, str) else given
+
+
 class ValidationConfig(ConfigSection):
     """Validation data: iterations that are never used for training.
 
@@ -88,6 +94,11 @@ class ValidationConfig(ConfigSection):
 
     KEY = "validation"
 
+    data: Annotated[list[Location], BeforeValidator(_as_list)] = Field(
+        [],
+        description="A [fixed validation set](research.md#a-fixed-validation-set): files or "
+        "configs, as for `billow evaluate --on`. Nothing is then held out.",
+    )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6, description="One in this many iterations is used for validation."
     )
@@ -111,10 +122,20 @@ class ValidationConfig(ConfigSection):
         description="Stop after this many checkpoints without a lower validation loss. Implies "
         "`keep_best`.",
     )
+    criterion: Text | None = Field(
+        None,
+        description="The number that `keep_best` and `patience` minimise: a loss term, or one that "
+        "a [callback](research.md#callbacks) returns. Implies `keep_best`.",
+    )
+
+    @property
+    def ranks_checkpoints(self) -> bool:
+        """Whether the best checkpoint is determined."""
+        return bool(self.keep_best or self.patience or self.criterion)
 
     @model_validator(mode="after")
     def _some_of_each(self) -> ValidationConfig:
-        if min(self.max_samples, self.evaluate_samples) < self.windows:
+        if not self.data and min(self.max_samples, self.evaluate_samples) < self.windows:
             raise ValueError(
                 f"'max_samples' ({self.max_samples}) and 'evaluate_samples' "
                 f"({self.evaluate_samples}) must be at least 'windows' ({self.windows}), so that "

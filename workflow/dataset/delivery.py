@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import operator
 import time
 from typing import Any
@@ -13,6 +14,16 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.training.counters import StepCounters
 from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.types import Batch
+
+log = logging.getLogger(__name__)
+
+UNREPORTED_STEPS = 20  # after which a loop that owes its losses gets a warning
+
+
+def pass_on_losses(exchange: BatchExchange, feed: BatchScheduler) -> None:
+    """Give replay and the ensemble's design what the ranks have reported."""
+    for report in exchange.take_reports():
+        feed.note_sample_losses(*report)
 
 
 class BatchDelivery(StepCounters):
@@ -66,6 +77,11 @@ class BatchDelivery(StepCounters):
         self._exchange.put([(batch, moments) for batch in batches])
         self.feed.enter_trained(prepared, prepared.manifests)
         self._driver.journal.write("dataset/step", step=step)
+        if step == UNREPORTED_STEPS and self.feed.wants_losses and not self._exchange.has_reports:
+            log.warning(
+                "ByLoss and steered ensembles need the training loss, and have no effect without "
+                "it. Call report_losses(batch, losses) on the dataset in your loop."
+            )
         self.first_step_at = self.first_step_at or time.time()
 
     def _gather(self, prepared: PreparedStep) -> list[Batch]:

@@ -12,11 +12,21 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from workflow.errors import DataError
+from workflow.types import Key
 
 MAX_LEAD = 32  # steps that are kept for the slowest rank before faster ones wait
+
+
+class LossReport(NamedTuple):
+    """The loss of each sample of one rank's batch."""
+
+    step: int
+    rank: int
+    samples: Sequence[Key]
+    losses: Sequence[float]
 
 
 @dataclass
@@ -48,6 +58,23 @@ class BatchExchange:
         self._first = self._steps = self._requested = first
         self._wanted_at = 0.0  # time.monotonic() since when a rank has waited for the next step
         self._over = False
+        # The step that each rank read last. A trainer that reads ahead has not used it yet.
+        self._last_read: list[dict[int, Sequence[Any]]] = [{} for _ in range(ranks)]
+        self._reports: list[LossReport] = []
+        self.has_reports = False
+
+    def report(self, report: LossReport) -> None:
+        """Keep a rank's losses for the run's thread."""
+        with self._changed:
+            self._reports.append(report)
+            self.has_reports = True
+
+    def take_reports(self) -> list[LossReport]:
+        """Remove and return the reports."""
+        with self._changed:
+            reports = self._reports
+            self._reports = []
+            return reports
 
     def wanted(self, timeout_s: float = 0.0) -> bool:
         """Wait up to `timeout_s` for a request for a new step, and return whether there is one."""
@@ -77,9 +104,10 @@ class BatchExchange:
         return self._steps
 
     def unread(self) -> tuple[int, dict[int, Sequence[Any]]]:
-        """Return the number of steps so far, and the steps that some rank has yet to read."""
+        """Return the number of steps so far, and the steps that some rank may not have used."""
         with self._changed:
-            return self._steps, {s: b for waiting in self._waiting for s, b in waiting.items()}
+            by_rank = [*self._last_read, *self._waiting]
+            return self._steps, {step: b for steps in by_rank for step, b in steps.items()}
 
     def position(self, rank: int) -> int | None:
         """Return the step that a rank reads next, or None if DataLoader workers read ahead."""
@@ -87,6 +115,11 @@ class BatchExchange:
             if self._passes[rank].loader is not None:
                 return None
             return min(self._waiting[rank], default=self._steps)
+
+    def is_last_read(self, rank: int, step: int) -> bool:
+        """Return whether a step is the latest that a rank has read."""
+        with self._changed:
+            return step in self._last_read[rank]
 
     def end(self) -> None:
         """Declare that no step follows. Slower ranks still receive the earlier ones."""
@@ -114,15 +147,21 @@ class BatchExchange:
             if loop.left == loop.workers and self._passes[loop.rank] is loop:
                 self._discard(loop.rank, before=[*self._starts, self._steps][loop.number + 1])
 
+    def step_of(self, loop: Pass, index: int) -> int:
+        """Return the step of the batch at `index` of a pass."""
+        return self._starts[loop.number] + index
+
     def get(self, loop: Pass, index: int) -> Any:
         """Wait for the batch at `index` of a pass. Return None after the last one."""
         with self._changed:
-            step = self._starts[loop.number] + index
+            step = self.step_of(loop, index)
             while True:
                 self._check_current(loop, step)
                 if step < self._steps:
                     self._changed.notify_all()
-                    return self._waiting[loop.rank].pop(step)[loop.rank]
+                    batches = self._waiting[loop.rank].pop(step)
+                    self._last_read[loop.rank] = {step: batches}
+                    return batches[loop.rank]
                 if self._over:
                     return None
                 if self._requested <= self._steps:

@@ -57,6 +57,7 @@ def dataset_config(config: ConfigLike, *overrides: str, ranks: int, ray: bool) -
         f"learners={{count: {ranks}, use: {learner}, model: {own}, optimizer: {own}}}",
         "reducer=null",
         "faults=null",
+        "callbacks=null",
         "replay.micro_batches=null",
         "cluster.cpus.learner=0",
         "cluster.gpus.learner=0",
@@ -105,16 +106,6 @@ def start_server(
         What a client needs: `address`, `key`, `folder` and `normaliser`.
     """
     built = plan(config)
-    if built.lag:
-        raise ConfigError(
-            "replay: policies such as ByLoss need the training loss, which billow.dataset does "
-            "not see. Use Uniform, Oldest or TimeBalanced."
-        )
-    if config.source.ensemble is not None and config.source.ensemble.design == "adaptive":
-        raise ConfigError(
-            "source.ensemble.design: adaptive needs the training loss, which billow.dataset does "
-            "not see. Use sobol or latin."
-        )
     name = f"{config.name}-{secrets.token_hex(2)}"  # a script may open several in one second
     folder = make_run_folder(None if out is None else Path(out).expanduser(), name)
     describe_run(folder, built, inline=not ray, command=sys.argv)

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.dataset.delivery import BatchDelivery
+from workflow.dataset.delivery import BatchDelivery, pass_on_losses
 from workflow.dataset.exchange import BatchExchange
 from workflow.dataset.state import (
     DatasetCheckpoint,
@@ -27,6 +27,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source import sources
+from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER
 from workflow.types import Array, Batch, Sample
@@ -50,10 +51,12 @@ class WholeSampleShard:
             self._shard = self._make(arrays=tuple(samples[0].arrays))
         return dict(self._shard.insert(samples))
 
-    def batch(self, step: int, moments: Mapping[str, Array]) -> tuple[Any, Batch | None]:
+    def batch(
+        self, step: int, moments: Mapping[str, Array], *losses: Sequence[BatchLoss]
+    ) -> tuple[Any, Batch | None]:
         if self._shard is None:
             return {"rows": ()}, None
-        manifest, batch = self._shard.batch(step, moments)
+        manifest, batch = self._shard.batch(step, moments, *losses)
         return {**manifest, "moments": moments}, batch
 
     def discard_lost(self) -> Mapping[str, Any]:
@@ -97,9 +100,9 @@ class DatasetRun(BaseRun):
         self._idle_turns = 0
         self._backoff = Backoff(POLL_S)
         newest = None
-        if saved is None:
+        if saved is None and not plan.config.validation.data:
             self._restored.set()
-        else:
+        if saved is not None:
             for batches in unread_steps(saved, first=first, ranks=plan.config.parts):
                 self.exchange.put(batches)
             path = folder / FOLDER / saved.path.name
@@ -149,6 +152,10 @@ class DatasetRun(BaseRun):
 
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         self.training = BatchDelivery(driver, self.feed, self.exchange)
+
+    def _feed(self) -> None:
+        pass_on_losses(self.exchange, self.feed)
+        super()._feed()
 
     def _train(self) -> None:
         if self._saved is not None:

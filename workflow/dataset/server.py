@@ -6,6 +6,7 @@ The first message of a connection names its rank and its purpose:
 
     attach     stays open while the rank uses the dataset; the run stops when it ends
     iterate    each further message requests one batch
+    report     each further message has the losses of one batch
     state      returns the statistics, the summary and optionally the validation samples
     save       returns the rank's `state_dict`
     load       makes the run continue from a `state_dict`
@@ -27,10 +28,12 @@ import time
 from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import closing, suppress
+from functools import partial
 from multiprocessing import AuthenticationError
 from pathlib import Path
 from typing import Any
 
+from workflow.dataset.exchange import LossReport
 from workflow.dataset.run import DatasetRun
 from workflow.dataset.shared_reply import SharedReply
 from workflow.dataset.state import read_state
@@ -39,6 +42,7 @@ from workflow.driver.launch import load_plan
 from workflow.driver.planning.plan import Plan
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.liveness import read_summary
+from workflow.types import Key
 from workflow.utils.messages import Arrays, Channel
 
 log = logging.getLogger(__name__)
@@ -118,6 +122,7 @@ class BatchServer:
             handlers = {
                 "attach": self._attach,
                 "iterate": self._iterate,
+                "report": self._report,
                 "state": self._state,
                 "save": self._save,
                 "load": self._load,
@@ -161,9 +166,8 @@ class BatchServer:
                 with self._lock:
                     if batch.step > self._newest.get(rank, (-1, {}))[0]:
                         self._newest[rank] = batch.step, moments
-                channel.send(
-                    {"sample_keys": batch.sample_keys}, arrays=batch.arrays, moments=moments
-                )
+                about = {"sample_keys": batch.sample_keys, "step": exchange.step_of(loop, index)}
+                channel.send(about, arrays=batch.arrays, moments=moments)
         finally:
             exchange.leave(loop)
         self._finished.add(rank)
@@ -176,6 +180,14 @@ class BatchServer:
             )
         else:
             channel.send({})
+
+    def _report(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        while True:
+            channel.send({})
+            given = channel.receive()
+            samples = [Key(*key) for key in given["sample_keys"]]
+            losses = given["arrays"]["losses"].tolist()
+            self._run.exchange.report(LossReport(given["step"], request["rank"], samples, losses))
 
     def _state(self, channel: Channel, request: Mapping[str, Any]) -> None:
         run, rank = self._run, request["rank"]
@@ -196,9 +208,10 @@ class BatchServer:
 
     def _save(self, channel: Channel, request: Mapping[str, Any]) -> None:
         _, moments = self._newest.get(request["rank"], (-1, {}))
-        channel.send({"saved": self._state_dict(request["rank"])}, moments=moments)
+        saved = self._state_dict(request["rank"], request["position"])
+        channel.send({"saved": saved}, moments=moments)
 
-    def _state_dict(self, rank: int) -> dict[str, Any]:
+    def _state_dict(self, rank: int, wanted: int | None = None) -> dict[str, Any]:
         with self._lock:
             if not self._needed.is_set():
                 return dict(START if self._loaded is None else self._loaded[1])
@@ -208,7 +221,11 @@ class BatchServer:
                 "workers read ahead. Use num_workers=0; a background process already prepares "
                 "the batches."
             )
-        return self._saved.get(rank, position, lambda: self._state_at(position))
+        if wanted is not None and wanted != position:
+            if wanted != position - 1 or not self._run.exchange.is_last_read(rank, wanted):
+                raise DataError("state_dict: 'after' must be one of the last two batches.")
+            position = wanted
+        return self._saved.get(rank, position, partial(self._state_at, position))
 
     def _state_at(self, position: int) -> dict[str, Any]:
         if (checkpoint := self._run.checkpoint()) is None or not position:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from workflow.dataset.delivery import pass_on_losses
 from workflow.dataset.exchange import BatchExchange
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.snapshot import (
@@ -125,6 +126,7 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
         return not self._requests.covers(self._exchange.served())
 
     def _take(self, *, final: bool) -> None:
+        pass_on_losses(self._exchange, self._data.feed)
         with self._validation_lock:
             super()._take(final=final)
 

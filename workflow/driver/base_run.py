@@ -47,6 +47,7 @@ from workflow.state.liveness import Heartbeat
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
+from workflow.training.validation.fixed_set import FixedSet
 from workflow.training.validation.previews import predicted_fields
 from workflow.training.validation.validator import Validator
 from workflow.types import StreamState
@@ -96,6 +97,7 @@ class BaseRun(ABC):
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
         )
+        self._fixed_set: FixedSet | None = None
         self._signals = signals
         self._stop = StopRequests()
         self.status = "failed"
@@ -143,6 +145,9 @@ class BaseRun(ABC):
         executor: Executor | None = None
         self._heartbeat = Heartbeat(self.journal)
         try:
+            if self.config.validation.data:  # before a simulation has to wait for it
+                self._stop.waiting = True
+                self._fixed_set = FixedSet(self.config, self.plan.chain)
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
             if self.config.cluster.address is not None:
                 self._stop.waiting = True
@@ -274,11 +279,14 @@ class BaseRun(ABC):
             start=actors.shard,
             prepare=config.replay.prefetch,
             lag=plan.lag,
-            on_loss=ensembles.loss_listener(config, self.journal),
+            on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
             capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
             checkpointed=partial(resume.newest_replay_state, executor, self.folder),
         )
         self.feed.moments = plan.moments
+        if self._fixed_set is not None:
+            samples = self._fixed_set.take_samples(executor, store=stores_frames(plan))
+            self.validator.windows.fix(samples)
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
 
@@ -358,6 +366,9 @@ class BaseRun(ABC):
             resume.count_gap(self)
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
+        if self._fixed_set is not None and self.ingest.in_flight.ordered is not None:
+            windows = self.ingest.in_flight.ordered.windows
+            self._fixed_set.compare_with(windows, has_ended=self.ingest.over())
         self.validator.windows.collect(self.executor, self.feed.held_out)
         self._memory.turn()
         self._caches.turn()

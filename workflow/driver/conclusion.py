@@ -155,10 +155,17 @@ class Conclusion:
             within_s=max(RESULT_TIMEOUT_S, patience_s),
             learners=run.learners,
         )
+        if run.losses and run.callbacks.can_run():
+            run.callbacks.run(run.learners.able()[0].node, run.training.steps, run.feed.moments)
+            until = run.dispatcher.now() + max(RESULT_TIMEOUT_S, patience_s)
+            while run.callbacks.pending() and run.dispatcher.now() < until:
+                self._turn()
         run.peaks = summary.peak_memory(run.executor, self._live_actors())
-        has_samples = len(run.validator.windows) > 0
+        has_samples = run.validator.can_validate(run.feed.moments)
         if self._checkpointer.best and not has_samples:
             log.warning("There were no validation samples to choose the best checkpoint with.")
+        if run.config.callbacks and not has_samples:
+            log.warning("There were no validation samples to call the callbacks with.")
         return bool(run.losses) or not has_samples
 
     def _live_actors(self) -> list[ActorHandle]:

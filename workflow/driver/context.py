@@ -18,6 +18,7 @@ from workflow.state.ledger import Ledger
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.protocols import ModelTrainer, Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
+from workflow.training.validation.callbacks import CallbackScheduler
 from workflow.training.validation.validator import Validator
 
 
@@ -80,6 +81,7 @@ class RunContext(DataContext, Protocol):
     """Those of a run with learners; implemented by `workflow.driver.run.Run`."""
 
     learners: LearnerGroup
+    callbacks: CallbackScheduler
 
     @property
     def training(self) -> ModelTrainer: ...

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from workflow.config.loader import Config
 from workflow.driver.checkpoints.resume import LoadedCheckpoint
-from workflow.ensemble.adaptive import LOSS
 from workflow.ensemble.history import REWIND, journal_path, read_history
+from workflow.ensemble.steering import LOSS
 from workflow.errors import CheckpointError
 from workflow.state.journal import Journal
+from workflow.training.replay.batch_scheduler import LossListener
 from workflow.types import Key
 
 
@@ -28,14 +29,15 @@ def rewind(config: Config, folder: Path, saved: LoadedCheckpoint | None) -> None
         journal.write(REWIND, after=after)
 
 
-def loss_listener(
-    config: Config, journal: Journal
-) -> Callable[[Sequence[Key], float], None] | None:
-    """Return a function that passes a micro-batch's loss to the design, if that is adaptive."""
-    if config.source.ensemble is None or config.source.ensemble.design != "adaptive":
+def loss_listener(config: Config, journal: Journal, *, inline: bool) -> LossListener | None:
+    """Return a function that passes a micro-batch's losses to the design, if that is steered."""
+    if config.source.ensemble is None or not config.source.ensemble.is_steered:
         return None
 
-    def write(samples: Sequence[Key], loss: float) -> None:
-        journal.write(LOSS, loss=loss, iterations=[iteration for _, iteration, _ in samples])
+    def write(samples: Sequence[Key], loss: float | Sequence[float]) -> None:
+        fields = {"losses" if isinstance(loss, Sequence) else "loss": loss}
+        journal.write(LOSS, iterations=[iteration for _, iteration, _ in samples], **fields)
+        if inline:
+            journal.size()  # flushes, so that the design does not depend on timing
 
     return write

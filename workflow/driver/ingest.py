@@ -49,7 +49,7 @@ def build_ingest(
         live=source.live,
         silence_s=config.source.stream.idle_timeout_s,
         shards=config.parts,
-        held_out_every=config.validation.every,
+        held_out_every=0 if config.validation.data else config.validation.every,
         open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),

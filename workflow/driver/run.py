@@ -9,7 +9,11 @@ from typing import Any
 
 from workflow.driver.base_run import BaseRun
 from workflow.driver.checkpoints import catch_up, ending, resume
-from workflow.driver.checkpoints.checkpointer import Checkpointer
+from workflow.driver.checkpoints.checkpointer import (
+    Checkpointer,
+    checkpoint_metadata,
+    describe_windows,
+)
 from workflow.driver.checkpoints.divergence import find_divergence
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.conclusion import Conclusion
@@ -28,6 +32,7 @@ from workflow.runtime.executor import (
 from workflow.runtime.faults import FaultInjector
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
+from workflow.training.validation.callbacks import CallbackScheduler
 
 
 class Run(BaseRun):
@@ -96,6 +101,16 @@ class Run(BaseRun):
         self.training = build_trainer(driver, self.plan, actors, self.feed, self._past)
         self.learners = self.training.learners
         self.training.before_queued_block = self._validate
+        self.callbacks = CallbackScheduler(
+            driver,
+            self.config,
+            folder=self.folder,
+            learners=self.learners,
+            windows=self.validator.windows,
+            normaliser=self.plan.normaliser,
+            describe=lambda: checkpoint_metadata(self.plan, "") | describe_windows(self),
+            first_step=self._first_step or 0,
+        )
 
     def _train(self) -> None:
         self._telemetry = start_telemetry(self)
@@ -144,7 +159,8 @@ class Run(BaseRun):
             self.feed.look_ahead(self.training.steps, 0)
             self._feed()
         resized = self._scaler.turn()
-        return resized and super()._may_train() and not self.checkpointer.compares()
+        waits = self.checkpointer.compares() or self.callbacks.pending() or self.callbacks.stop
+        return resized and super()._may_train() and not waits
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""
@@ -156,6 +172,9 @@ class Run(BaseRun):
             self._telemetry.turn()
         if self.training.settled():
             self._validate(self.training.steps)
+            assert self.checkpointer is not None
+            if not self.checkpointer.compares():  # a comparison may call them itself
+                self.callbacks.watch(self.training.steps, self.feed.moments)
         if self._heartbeat.due():
             self._heartbeat.turn(self._waiting_for())
         self._on_turn()
@@ -178,10 +197,14 @@ class Run(BaseRun):
         if not self.learners.prepared():
             return False  # the learners do not hold the trained weights yet
         assert self.checkpointer is not None
-        if self.checkpointer.compares():
+        if self.checkpointer.compares() or self.callbacks.pending():
             return False
+        if self.callbacks.stop:
+            self._set_outcome("stopped", f"by the callback {self.callbacks.stop}")
+            return self.training.between_steps()
         if (best := self.checkpointer.best) and best.ranking and best.exhausted():
-            why = f"no lower validation loss since step {best.ranking.step}"
+            criterion = self.config.validation.criterion or "validation loss"
+            why = f"no lower {criterion} since step {best.ranking.step}"
             self._set_outcome("stopped", f"validation.patience: {why}")
             return True
         return self._exhausted()

@@ -8,6 +8,7 @@ from typing import Any
 from workflow.config.loader import Config
 from workflow.ensemble.design import Design
 from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
+from workflow.ensemble.steering import build_proposer
 from workflow.errors import ConfigError
 
 CHECKED = 64  # members whose producers are built in advance
@@ -19,6 +20,8 @@ def first_member(config: Config) -> MemberProducer | None:
     template = config.source.producer
     design = Design(config)
     assert ensemble is not None
+    if ensemble.is_steered:
+        build_proposer(ensemble)
     arguments = [*ensemble.launcher, *(ensemble.command or ())]
     command = fill_in(arguments, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
     if command and shutil.which(command[0]) is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -10,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from workflow.config.ensemble import ParameterRange
 from workflow.config.loader import Config
+from workflow.ensemble.space import ParameterSpace, grid_values
 from workflow.types import Array
 
-POINTS, SEEDS, HELD_OUT, CANDIDATES = range(4)  # independent random streams
+POINTS, SEEDS, HELD_OUT, PROPOSALS = range(4)  # independent random streams
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,27 +39,29 @@ class Design:
         assert config.source.ensemble is not None
         self._ensemble = config.source.ensemble
         self._seed = config.seed
-        self._axes = dict(sorted(self._ensemble.parameters.items()))
+        self.space = ParameterSpace(self._ensemble.parameters)
         self.size = self._ensemble.size
         self._every = max(2, min(config.validation.every, self.size))
+        self._holds_out = self.size > 1 and not config.validation.data
 
     def rng(self, *purpose: int) -> np.random.Generator:
         """Return a generator that depends only on the run's seed and the purpose."""
         return np.random.default_rng(np.random.SeedSequence(self._seed, spawn_key=purpose))
 
-    def member(self, index: int, point: Sequence[float] = ()) -> MemberSpec:
-        """Return a member, at another `point` of a sampled design if one is given."""
+    def member(self, index: int) -> MemberSpec:
+        """Return the member with this index."""
         members = self._ensemble.members
-        axes = self._axes
+        axes = self.space.axes
+        point: list[float] = []
         if isinstance(members, list):
             parameters = dict(members[index])
         elif members is None:
-            values = {name: _grid_values(axis) for name, axis in axes.items()}
+            values = {name: grid_values(axis) for name, axis in axes.items()}
             cell = np.unravel_index(index, [len(v) for v in values.values()])
             parameters = {name: values[name][i] for name, i in zip(axes, cell, strict=True)}
         else:
-            point = point or self._points[index].tolist()
-            parameters = {name: _value(axes[name], u) for name, u in zip(axes, point, strict=True)}
+            point = self._points[index].tolist()
+            parameters = self.space.parameters(point)
         # A fixed stride would hold out a whole region of a grid or a Sobol sequence.
         block, place = divmod(index, self._every)
         chosen = int(self.rng(HELD_OUT, block).integers(self._every))
@@ -68,38 +69,18 @@ class Design:
             index=index,
             parameters=parameters,
             seed=1 + (int(self.rng(SEEDS).integers(2**31)) + index) % (2**31 - 1),
-            held_out=self.size > 1 and place == chosen,
+            held_out=self._holds_out and place == chosen,
             point=point,
         )
 
     @cached_property
     def _points(self) -> Array:
-        if not self._axes:
+        if not self.space:
             return np.zeros((self.size, 0))
         from scipy.stats import qmc  # slow to import
 
-        axes = len(self._axes)
+        axes = len(self.space)
         rng = self.rng(POINTS)
         if self._ensemble.design == "latin":
             return np.asarray(qmc.LatinHypercube(axes, rng=rng).random(self.size))
         return np.asarray(qmc.Sobol(axes, rng=rng).random_base2((self.size - 1).bit_length()))
-
-
-def _value(axis: ParameterRange | list[Any], u: float) -> Any:
-    """Map u in [0, 1) to a value."""
-    if isinstance(axis, list) or axis.count:
-        values = _grid_values(axis)
-        return values[int(u * len(values))]
-    low = axis.min
-    high = axis.max + axis.integer
-    value = low * (high / low) ** u if axis.log else low + u * (high - low)
-    return math.floor(min(value, axis.max)) if axis.integer else value
-
-
-def _grid_values(axis: ParameterRange | list[Any]) -> list[Any]:
-    if isinstance(axis, list):
-        return axis
-    assert axis.count is not None
-    ends = axis.min, axis.max, axis.count
-    values = np.geomspace(*ends) if axis.log else np.linspace(*ends)
-    return [round(v) if axis.integer else v for v in values.tolist()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,6 +15,8 @@ from workflow.digests import digest_of
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.members import MemberProducer
 from workflow.errors import NodeLost
+from workflow.streams.generator import is_generator
+from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep, build_layout
@@ -76,14 +79,19 @@ class ProducerFeed:
     empty_at = 0.0
 
     def __init__(self, template: Mapping[str, Any], member: MemberSpec) -> None:
-        self._producer = MemberProducer.of(template, member)
+        self._isolated: Callable[[], AbstractContextManager[None]] = nullcontext
+        if not is_generator(template):  # which has its own state already
+            self._isolated = GlobalState(member.seed).active
+        with self._isolated():
+            self._producer = MemberProducer.of(template, member)
         self._iterations = self._producer.iterations(member.seed, hosting=Hosting.INLINE)
         self._state = StreamState.RUNNING
         self._last: Layout | None = None
 
     def poll(self) -> Output | None:
         try:
-            frames = next(self._iterations, None)
+            with self._isolated():
+                frames = next(self._iterations, None)
         except (Exception, SystemExit) as e:  # a plug-in may raise anything
             log.info("A member failed.", exc_info=True)
             raise NodeLost(describe_error(e)) from e
@@ -100,7 +108,8 @@ class ProducerFeed:
 
     def close(self) -> None:
         try:
-            self._iterations.close()
+            with self._isolated():
+                self._iterations.close()
         except Exception:  # its outputs are no longer needed
             log.info("A member failed to clean up.", exc_info=True)
 

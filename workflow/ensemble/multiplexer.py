@@ -24,11 +24,11 @@ from typing import Any
 import numpy as np
 
 from workflow.config.loader import Config
-from workflow.ensemble.adaptive import AdaptiveDesign
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import OpenFeed, Output, ProducerFeed
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
+from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.errors import BillowError, DataError, NodeLost
 from workflow.state.journal import Journal
 from workflow.streams.generator import is_generator
@@ -76,11 +76,13 @@ class Published:
 class Multiplexer:
     """Merges the members' outputs, continuing from the journal in the run `folder`.
 
+    Without `steer`, as for test data, a steered ensemble keeps to its Sobol points.
+
     Attributes:
         in_feeds: Whether the feeds compute the members, which then have no process of their own.
     """
 
-    def __init__(self, config: Config, folder: Path, *, inline: bool) -> None:
+    def __init__(self, config: Config, folder: Path, *, inline: bool, steer: bool = True) -> None:
         assert config.source.ensemble is not None
         self._source = config.source
         self._ensemble = config.source.ensemble
@@ -96,9 +98,10 @@ class Multiplexer:
         self._history = read_history(folder)
         design = Design(config)
         self._size = design.size
-        self._design: Design | AdaptiveDesign = design
-        if self._ensemble.design == "adaptive":
-            self._design = AdaptiveDesign(design, self._history, folder)
+        self._design: Design | SteeredDesign = design
+        if steer and self._ensemble.is_steered:
+            propose = build_proposer(self._ensemble)
+            self._design = SteeredDesign(design, propose, self._history, self._folder)
         self._journal = Journal(journal_path(folder), source="ensemble")
         self._running: dict[int, _Running] = {}
         self._queued_s = math.inf  # the time after which an unstarted member gives up its turns

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from workflow import plugins
-from workflow.config.loader import Config
-from workflow.driver.planning.chain_defaults import build_model
+from workflow.context_arrays import without_context
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model, may_augment
+from workflow.ingest.unseen_data import Simulation
 from workflow.model_abilities import (
     HasRecords,
     ModelAttributes,
@@ -25,8 +26,6 @@ from workflow.model_abilities import (
     supports,
 )
 from workflow.protocols import Transform
-from workflow.state.checkpoint import inference_weights, read_checkpoint
-from workflow.state.source_facts import source_facts
 from workflow.stored import fetched
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.utils.progress import Progress
@@ -36,8 +35,6 @@ from workflow.windows.steps import count_steps, single_step
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
 HORIZON = 30  # steps of a rollout
 FURTHEST = 1000  # steps that a rollout takes at most to reach the next validation sample
-
-Simulation = tuple[Path, Iterable[Frame | Dropped]]  # a series, which may hold an ensemble
 
 
 class _Step(NamedTuple):
@@ -57,30 +54,30 @@ def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
 
 
 def evaluate_fields(
-    checkpoint: Path,
-    config: Config,
-    chain: Sequence[Transform],
+    trained: TrainedRun,
+    surrogate: Any,
     simulations: Iterable[Simulation] | None,
     *,
+    draws: int,
     folder: Path,
     horizon: int | None,
     plot: bool,
     screen: Progress,
 ) -> None:
     """Print and save the errors on `simulations` or, if None, on the validation samples."""
-    state, moments, _ = read_checkpoint(checkpoint)
-    model = build_model(config, chain)
-    target = ModelAttributes(model).target
-    spec = config.transforms.normaliser
+    config = trained.config
+    chain = trained.stages
+    target = ModelAttributes(surrogate.model).target
     window = plugins.load(f"{STAGES}:autoregressive_stage", "evaluate")(chain)
     history = window.history if window and target in window.makes() else 0
-    adapted = for_trained_model(chain, source_facts(checkpoint))
+    adapted = for_trained_model(chain, trained.source_facts())
     windows = chains.time_windows(adapted)
     maker = next(stage for stage in chain if target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
     steps: Iterable[_Step]
     if simulations is None:
-        steps = list(_place(_validation_samples(checkpoint), windows, apart=may_augment(chain)))
+        samples = _validation_samples(trained.checkpoint)
+        steps = list(_place(samples, windows, apart=may_augment(chain)))
         horizon = horizon or _reach(steps)
     else:
         steps = (
@@ -91,18 +88,16 @@ def evaluate_fields(
                 windows,
             )
         )
-    normaliser = spec and plugins.build(spec, "transforms.normaliser")
-    trained = (model, inference_weights(state), normaliser, moments)
-    options = {"seed": config.seed, "target": target}
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
-    by_loss = plugins.load(f"{METRICS}:LossEvaluation", "evaluate")(*trained, **options)
+    by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
     if by_loss.is_needed(fetched(first.arrays)):
         _evaluate_losses(by_loss, steps, folder, screen)
         return
-    del by_loss  # and its copy of the network
+    predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
     evaluation = plugins.load(f"{METRICS}:FieldEvaluation", "evaluate")(
-        plugins.load(f"{METRICS}:make_predictor", "evaluate")(*trained, **options),
+        predict,
+        draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
         target=target,
         history=history,
         horizon=horizon or HORIZON,
@@ -111,7 +106,8 @@ def evaluate_fields(
     counts = Counter[Hashable]()
     with screen:
         for step in steps:
-            evaluation.add(fetched(step.arrays), step.trajectory, step.position, scored=step.scored)
+            arrays = fetched(without_context(step.arrays))
+            evaluation.add(arrays, step.trajectory, step.position, scored=step.scored)
             counts[step.simulation] += step.scored
             screen.turn(lambda: f"{counts.total()} samples evaluated")
     results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}

@@ -17,10 +17,10 @@ from typing import Any, Literal, Protocol
 import numpy as np
 
 from workflow import plugins, streams
-from workflow.config.loader import Config, load_config
+from workflow.config.loader import Config
 from workflow.errors import BillowError
-from workflow.evaluation.simulations import is_config
 from workflow.ingest.offline import find_generations, is_live
+from workflow.ingest.unseen_data import is_config, load_source
 from workflow.protocols import Arrival, Transform
 from workflow.streams.files.series import detect_engine
 from workflow.streams.readers.copier import POLL_S
@@ -82,7 +82,7 @@ def spectrum_axes(
         return {}
     try:
         if simulation and is_config(simulation[0]):
-            detectors = _of_producer(load_config(simulation[0]))
+            detectors = _of_producer(load_source(simulation[0]))
         elif simulation:
             detectors = _of_recording(simulation, chain)
         else:

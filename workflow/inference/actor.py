@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from workflow import plugins, stored
+from workflow.context_arrays import without_context
 from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
 from workflow.ingest import chain as chains
@@ -86,7 +87,7 @@ class _Forecast:
     def applies_to(self, sample: Sample, skip_every: int) -> bool:
         """Return whether the model would receive the same inputs and skip the same blocks."""
         known = self.sample.arrays
-        inputs = (sample.arrays.keys() | known.keys()) - self.outputs.keys()
+        inputs = without_context({**sample.arrays, **known}).keys() - self.outputs.keys()
         return skip_every == self.skip_every and all(
             _same(sample.arrays.get(name, ()), known.get(name, ())) for name in inputs
         )

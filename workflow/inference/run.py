@@ -15,7 +15,6 @@ from typing import Any
 
 from workflow import plugins
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.evaluation.evaluate import find_simulations
 from workflow.inference import layout
 from workflow.inference.actor import PREDICTOR, BoxResult
 from workflow.inference.output import Output, check_output
@@ -24,6 +23,7 @@ from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
 from workflow.ingest.offline import is_live
+from workflow.ingest.unseen_data import find_simulations
 from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor

@@ -65,7 +65,7 @@ class IngestCoordinator:
         live: Whether unread data disappears with the producer, as it does over SST.
         silence_s: Time without progress after which the stream counts as stalled.
         shards: Number of replay shards.
-        held_out_every: One in this many iterations is used for validation.
+        held_out_every: One in this many iterations is used for validation; with 0, none.
         open_deadline_s: Timeout for opening the stream.
         describe_producer: Returns the producer's status, for error messages.
         secondary_streams: The streams to join with the main stream.

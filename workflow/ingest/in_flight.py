@@ -49,7 +49,7 @@ class InFlight:
         assignment: Assigns the boxes of an iteration to the readers.
         transforms: The prefetch limit, and the limit of boxes per actor.
         shards: Number of replay shards.
-        held_out_every: One in this many iterations is used for validation.
+        held_out_every: One in this many iterations is used for validation; with 0, none.
         foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
         joins_streams: Whether boxes need records from secondary streams.
         ordered: The stages from the time window on, if the chain has one.
@@ -243,7 +243,7 @@ class InFlight:
     def choose_held_out(self, iteration: InFlightIteration) -> None:
         """Decide if an iteration is for validation. Call this once, if it will yield samples."""
         if iteration.member:
-            iteration.held_out = iteration.member.held_out
+            iteration.held_out = iteration.member.held_out and self._held_out.every > 0
         else:
             iteration.held_out = self._held_out.choose(iteration.number)
 

@@ -41,7 +41,7 @@ def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict
 
 def is_held_out(ordinal: int, every: int) -> bool:
     """Return whether the n-th iteration is for validation: the middle one of each `every`."""
-    return ordinal % every == every // 2
+    return every > 0 and ordinal % every == every // 2
 
 
 class HeldOutSelector:
@@ -52,14 +52,14 @@ class HeldOutSelector:
     """
 
     def __init__(self, every: int) -> None:
-        self._every = every
+        self.every = every
         self._seen = 0
         self.known = Progressions()  # iteration numbers that have been decided
         self._chosen = Progressions()
 
     def choose(self, iteration: int) -> bool:
         """Count an iteration and return whether it is used for validation."""
-        if iteration not in self.known and is_held_out(self._seen, self._every):
+        if iteration not in self.known and is_held_out(self._seen, self.every):
             self._chosen.add(iteration)
         self.known.add(iteration)
         self._seen += 1

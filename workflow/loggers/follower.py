@@ -21,7 +21,8 @@ from typing import Any
 from workflow import plugins
 from workflow.loggers.metrics import StepMetrics
 from workflow.loggers.progress import LoggerProgress
-from workflow.state.journal import decode
+from workflow.state import images
+from workflow.state.journal import Event, decode
 from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
@@ -88,11 +89,18 @@ class Follower:
                 if (event := decode(line)[0]) is not None and (found := steps.take(event)):
                     self._call("log", *found)
                     self._progress.step = found[0]
+                elif event is not None and event["event"] == images.EVENT:
+                    self._log_image(event)
                 if not steps.pending():
                     self._progress.offset = position
                 if time.monotonic() > self._saved_at + SAVE_S:
                     self._save()
         return position
+
+    def _log_image(self, event: Event) -> None:
+        path = images.find_image(self._journal.parents[1], event.get("file"))
+        if path is not None:
+            self._call("log_image", event["step"], f"callbacks/{event['name']}", path)
 
     def _save(self) -> None:
         self._call("flush")

@@ -40,6 +40,8 @@ class StepMetrics:
             return step, found | ({"train/lr": self._rates[step]} if step in self._rates else {})
         elif name == "learner/heldout_loss":
             return step, _named("validation", _terms(event))
+        elif name == "callback/numbers":
+            return step, numbers_in(event.get("terms") or {}, "callbacks/")
         elif name == "validation/baselines":
             fields = {k: v for k, v in event.items() if k not in ("t", "step", "busy_s")}
             return step, numbers_in(fields, "validation/baselines/")

@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from workflow.errors import ConfigError
@@ -67,6 +68,9 @@ class MLflow:
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
         now, make = int(1000 * time.time()), self._mlflow.entities.Metric
         self._metrics += [make(_key(name), value, now, step) for name, value in metrics.items()]
+
+    def log_image(self, step: int, name: str, path: Path) -> None:
+        self._client.log_artifact(self._id, str(path), _key(name))  # the file's name has the step
 
     def flush(self) -> None:
         del self._metrics[:-MAX_BACKLOG]
@@ -129,6 +133,9 @@ class WandB:
 
     def log(self, step: int, metrics: Mapping[str, float]) -> None:
         self._run.log({**metrics, "step": step})
+
+    def log_image(self, step: int, name: str, path: Path) -> None:
+        self._run.log({name: importlib.import_module("wandb").Image(str(path)), "step": step})
 
     def finish(self, summary: Mapping[str, Any]) -> None:
         self._run.summary.update(numbers_in(summary, "summary/") | {"status": summary["status"]})

@@ -22,6 +22,7 @@ from workflow.state.ledger import ByteCounts
 METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
+HELD_OUT_LOSS = "held-out loss"
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
 NOTED = ("learner", "node", "value", "signal")  # fields included in an event's note
@@ -116,6 +117,7 @@ class RunStats:
         self.digests = DigestTracker()
         self.checkpoint = ""
         self.best: dict[str, float] = {}  # "step" and "loss" of the best checkpoint
+        self.criterion = HELD_OUT_LOSS  # what that "loss" is
         self.bottleneck = ""
         self.remaining = TimeRemaining()
         self._iterations = 0  # received
@@ -391,7 +393,10 @@ class RunStats:
             self.digests.add(step, _actor_name(event), sanitise(event.get("value", ""), 80))
 
     def _checkpoint(self, event: Event) -> None:
-        self.best = numbers(event.get("best"))
+        best = event.get("best")
+        self.best = numbers(best)
+        if isinstance(best, dict):
+            self.criterion = sanitise(best.get("criterion", HELD_OUT_LOSS), 60)
         step = step_of(event)
         self.checkpoint = sanitise(event.get("value", "")) + (
             "" if step is None else f", step {step}"
@@ -487,6 +492,7 @@ _NOTABLE = {
     "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
     "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small", "learner/diverged",
     "reduce/group", "ensemble/queued", "learner/faulty", "learner/excluded", "learner/aside",
+    "callback/failed",
 }  # fmt: skip
 _NOTABLE_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
 

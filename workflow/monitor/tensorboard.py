@@ -1,4 +1,4 @@
-"""Export journal events as TensorBoard scalars. Requires the `tensorboard` extra.
+"""Export journal events as TensorBoard scalars and images. Requires the `tensorboard` extra.
 
 Each learner, shard or other source has its own directory, because TensorBoard draws one curve per
 directory and stops updating if two processes write to the same one. The journal holds all exported
@@ -25,6 +25,7 @@ from pathlib import Path
 import google_crc32c
 
 from workflow.monitor.run_stats import step_of
+from workflow.state import images
 from workflow.state.journal import Event, number
 from workflow.utils.install import install_command
 
@@ -54,6 +55,14 @@ class ScalarFile:
     def add(self, numbers: Iterable[tuple[str, float]], *, step: int, t: float) -> None:
         """Add (tag, value) pairs for one step at Unix time `t`."""
         summary = b"".join([_scalar(tag) + _float32(value) for tag, value in numbers])
+        self._add_summary(summary, step, t)
+
+    def add_image(self, tag: str, png: bytes, *, step: int, t: float) -> None:
+        """Add the content of a PNG file."""
+        value = _field(1, tag.encode(errors="replace")) + _field(4, _field(4, png))
+        self._add_summary(_field(1, value), step, t)
+
+    def _add_summary(self, summary: bytes, step: int, t: float) -> None:
         head = _WALL_TIME.pack(0x09, t) + b"\x10" + _varint(step % 2**64)
         self._events.append(head + _field(5, summary))
 
@@ -119,8 +128,11 @@ class TensorBoardExporter:
         numbers = list(scalars(event))
         try:
             name = writer_name(event)
-            if numbers and name not in self._files:
+            is_image = event["event"] == images.EVENT
+            if (numbers or is_image) and name not in self._files:
                 self._files[name] = ScalarFile(self._folder / name)
+            if is_image:
+                self._add_image(self._files[name], event)
             for step, some in self._by_step(event, name, numbers) if numbers else ():
                 self._files[name].add(some, step=step, t=event["t"])
             if time.monotonic() - self._flushed > FLUSH_S:
@@ -153,6 +165,12 @@ class TensorBoardExporter:
         except OSError as e:
             log.error("%s: cannot write the last TensorBoard events: %s", self._folder, e)
         self._files.clear()
+
+    def _add_image(self, file: ScalarFile, event: Event) -> None:
+        path = images.find_image(self._folder.parent, event.get("file"))
+        if path is not None:
+            tag = f"{images.EVENT}/{event.get('name')}"
+            file.add_image(tag, path.read_bytes(), step=step_of(event) or 0, t=event["t"])
 
     def _by_step(
         self, event: Event, name: str, numbers: list[tuple[str, float]]

@@ -120,7 +120,7 @@ class LiveView:
             yield "checkpoint", tally.checkpoint
         best = tally.best or numbers((summary or {}).get("best"))
         if (step := as_int(best.get("step"))) is not None:
-            yield "best checkpoint", f"step {step}, held-out loss {_number(best.get('loss'))}"
+            yield "best checkpoint", f"step {step}, {tally.criterion} {_number(best.get('loss'))}"
         if summary is not None:
             yield "summary", _format_summary(summary)
         if message := describe_divergence(summary):

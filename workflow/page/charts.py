@@ -28,7 +28,7 @@ WIDEST = 4000  # pixels
 ALL = 2**40  # a width in pixels that disables downsampling
 PICTURES = 64  # images kept per chart
 RATE_OVER = 10  # events that a rate is averaged over
-LOSSES = ("learning/", "forgetting/", "rollout/")
+LOSSES = ("learning/", "forgetting/", "rollout/", "callbacks/")
 LEARNING_RATE = "learning/learning rate"
 
 JsonObject = dict[str, Any]  # as it is sent to the browser

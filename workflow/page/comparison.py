@@ -18,7 +18,7 @@ from workflow.page.charts import JsonObject, spans_decades
 from workflow.page.reader import PageReader, Query
 from workflow.page.run_table import RunTable
 
-OVERLAID = ("learning/", "rollout/")  # charts that are compared
+OVERLAID = ("learning/", "rollout/", "callbacks/number ")  # charts that are compared
 SELECTED = 5  # runs that are overlaid at first
 TABLE_TIMEOUT_S = 0.5  # after this long, the remaining rows are left to the next request
 

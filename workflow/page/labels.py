@@ -202,7 +202,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "divergence": ("run", "The final held-out loss is non-finite, or over 100 times the first."),
 }
 
-FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused"}
+FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused", "failed"}
 VERDICTS = {"excluded", "doubted"}
 KINDS = {
     "join": "joined", "restart": "restarts", "resume": "restarts", "written": "checkpoints",

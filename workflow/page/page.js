@@ -12,7 +12,7 @@ const LABEL = 20; // least pixels between the labels of a logarithmic axis
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
 const NAMES = { step: "step ", iteration: "iteration ", age: "age ", cell: "cell ", horizon: "horizon ", time: "" }; // x-axis label prefixes
-const LOGARITHMIC = /^(learning|forgetting|rollout)\/|^reducer\/norms$/;
+const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
@@ -296,7 +296,7 @@ function draw(chart, payload, width) {
   chart.x = payload.x;
   if (odd) payload.nothing = "No value so far was a finite number.";
   Object.assign(chart, { best: payload.best, bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
-  chart.figure.hidden = !(points || odd || payload.picture || chart.name === LOSS);
+  chart.figure.hidden = !(points || odd || payload.picture || payload.png || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(payload.picture));
   chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
   chart.figure.dataset.points = payload.picture ? payload.picture.pixels[0] * payload.picture.pixels[1] : points;
@@ -305,6 +305,9 @@ function draw(chart, payload, width) {
   chart.meaning.textContent = payload.meaning;
   chart.note.textContent = [payload.caption, payload.unit && `[${payload.unit}]`, odd && `${odd} values were not finite`,
     payload.left_out && `${payload.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
+  if (payload.png) {
+    return chart.plot.replaceChildren(Object.assign(make("img"), { src: `data:image/png;base64,${payload.png}`, alt: payload.title }));
+  }
   chart.figure.setAttribute("aria-label", inWords(payload));
   if (payload.picture) {
     const { at, what } = payload.picture;

@@ -103,6 +103,8 @@ function save(name, address) {
 
 // Save a chart as displayed, with its title and legend.
 function asPicture(chart) {
+  const image = chart.plot.querySelector("img");
+  if (image) save(`${chart.name.replace("/", "-")}.png`, image.src);
   const drawing = chart.plot.querySelector("canvas");
   if (!drawing) return;
   const ratio = devicePixelRatio || 1;

@@ -14,7 +14,7 @@ from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader, read_overview
 from workflow.monitor.snapshots import SectionFormat
 from workflow.monitor.terminal import LiveView
-from workflow.page import charts, plasma
+from workflow.page import callbacks, charts, plasma
 from workflow.page.charts import WIDEST, JsonObject
 from workflow.page.state import PageState
 from workflow.state import liveness
@@ -32,6 +32,7 @@ CHARTS_FORMAT = SectionFormat(
     (
         BoundedCurve,
         LiveView,
+        callbacks.FigureChart,
         charts.Chart,
         charts.ChartInfo,
         charts.EventChart,

@@ -15,7 +15,7 @@ from workflow.errors import DataError
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
-from workflow.page import fields, plasma
+from workflow.page import callbacks, fields, plasma
 from workflow.page.charts import (
     Chart,
     EventChart,
@@ -403,6 +403,12 @@ class PageState:
     def _field(self, event: Event, t: float) -> None:
         self._changed(fields.add_field(self.charts, event))
 
+    def _callback_numbers(self, event: Event, t: float) -> None:
+        self._changed(callbacks.add_numbers(self.charts, event))
+
+    def _callback_image(self, event: Event, t: float) -> None:
+        self._changed(callbacks.add_figure(self.charts, event, self.folder))
+
     def _member(self, event: Event, t: float) -> None:
         for state, count in self.overview.tally.ensemble.counts.items():
             self._add("ensemble/members", state, t, count)
@@ -510,6 +516,8 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/field": PageState._field,
     "validation/baselines": PageState._baselines,
     "validation/rollout": PageState._rollout,
+    "callback/numbers": PageState._callback_numbers,
+    "callback/image": PageState._callback_image,
     "checkpoint/written": PageState._checkpoint,
     "ensemble/member": PageState._member,
     "memory/resident_bytes": PageState._memory,

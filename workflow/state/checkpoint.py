@@ -60,6 +60,7 @@ AVERAGE = "average/"  # starts the keys of averaged parameters in a learner's st
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
+REGULAR_BEST = "regular_best"  # `BEST` before the extra comparison of a run that was stopped
 FIRST = ".weights-"  # prefix of a folder that `write_weights` has not finished
 _VERIFIED: ContextVar[Path | None] = ContextVar("verified", default=None)  # by `read_newest_valid`
 
@@ -392,6 +393,14 @@ def best_step(path: Path) -> int | None:
     return None
 
 
+def best_steps(path: Path) -> set[int]:
+    """Return the steps that were the best for a checkpoint, or would be if it were resumed."""
+    with suppress(CheckpointError, KeyError):
+        facts = read_metadata(path)
+        return {int(facts[key]["step"]) for key in (BEST, REGULAR_BEST) if facts.get(key)}
+    return set()
+
+
 def inference_weights(state: Mapping[str, Array]) -> dict[str, Array]:
     """Return a learner's "weights/...", with the averaged parameters if it has any."""
     weights = {name: array for name, array in state.items() if name.startswith("weights/")}
@@ -509,7 +518,7 @@ def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
     kept += incomplete.difference(earlier)  # a run that is ending has saved its weights meanwhile
     if diverged:
         kept += islice(filter(_is_good, reversed(earlier)), 1)
-    best = {best_step(path) for path in kept}
+    best = {step for path in kept for step in best_steps(path)}
     kept += [path for path in earlier if _step(path) in best]
     for old in there:
         if old not in kept:

@@ -1,11 +1,12 @@
-"""Keep a generator's global random state and PyTorch modes apart from the rest of its process."""
+"""Keep a generator's random state, folder and modes apart from the rest of its process."""
 
 from __future__ import annotations
 
+import os
 import random
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import numpy as np
@@ -14,11 +15,14 @@ Restore = dict[str, Callable[[], object]]
 
 
 class GlobalState:
-    """The state of `random`, `numpy.random` and PyTorch on the CPU that one generator sees.
+    """The process-wide state that one generator, producer or callback sees.
+
+    This is the working directory, the environment, and the random state and modes of Python, NumPy
+    and PyTorch on the CPU.
 
     Members of an ensemble take turns in one process, and an inline run also trains there. Without
-    this, they would draw each other's numbers, and `torch.no_grad` around a `yield` would apply to
-    the learner. PyTorch is covered only once something has imported it.
+    this, they would draw each other's numbers and use each other's files, and `torch.no_grad`
+    around a `yield` would apply to the learner. PyTorch is covered once something has imported it.
     """
 
     def __init__(self, seed: int) -> None:
@@ -47,12 +51,29 @@ def _capture() -> Restore:
     state: Restore = {
         "random": partial(random.setstate, random.getstate()),
         "numpy": partial(np.random.set_state, np.random.get_state(legacy=False)),
+        "errors": partial(np.seterr, **np.geterr()),
+        "environment": partial(_set_environment, _environment()),
     }
+    with suppress(FileNotFoundError):  # a generator may end in a folder that it has deleted
+        state["folder"] = partial(os.chdir, os.getcwd())
     if torch := sys.modules.get("torch"):
         state["torch"] = partial(torch.set_rng_state, torch.get_rng_state())
         state["grad"] = partial(torch.set_grad_enabled, torch.is_grad_enabled())
         state["dtype"] = partial(torch.set_default_dtype, torch.get_default_dtype())
     return state
+
+
+def _environment() -> dict[bytes, bytes]:
+    """Return `dict(os.environb)`, in a hundredth of the time."""
+    return dict(vars(os.environb)["_data"])
+
+
+def _set_environment(wanted: dict[bytes, bytes]) -> None:
+    current = _environment()
+    if current != wanted:
+        for name in current.keys() - wanted.keys():
+            del os.environb[name]
+        os.environb.update(wanted)
 
 
 def _apply(state: Restore) -> None:

@@ -214,9 +214,11 @@ class StepEngine(StepRecorder):
         return min(due, self._config.limits.max_steps or due)
 
     def _next_pause(self) -> int:
-        """Return the step of the next checkpoint or injected fault, which no block crosses."""
-        faults = (fault.at_step for fault in self._config.faults if fault.at_step > self.steps)
-        return min([self._next_checkpoint(), *faults])
+        """Return the step of the next checkpoint, callback or fault, which no block crosses."""
+        pauses = [fault.at_step for fault in self._config.faults if fault.at_step > self.steps]
+        if self._config.callbacks:
+            pauses.append(_next_multiple(self.steps, self._config.validation.evaluate_every))
+        return min([self._next_checkpoint(), *pauses])
 
     def _block_length(self, first: int) -> int:
         """Divide the steps up to the next pause or validation evenly."""

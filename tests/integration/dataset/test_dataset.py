@@ -183,8 +183,6 @@ def test_an_ensemble_feeds_the_dataset_and_the_page(files):
         "members": 4,
     }
     config = {**files, "source": {"ensemble": ensemble}}
-    with pytest.raises(billow.ConfigError, match="needs the training loss"):
-        billow.dataset(config, "source.ensemble.design=adaptive")
     with billow.dataset(config) as data:
         rows = {key for batch in data for key in batch.sample_keys}
     assert (len(rows), data.summary["held_out_samples"]) == (90, 30)

@@ -13,7 +13,6 @@ import pytest
 import billow
 from tests.support import ensemble_kit
 from workflow.driver.launch import load_plan
-from workflow.ensemble.adaptive import relative_loss
 from workflow.ensemble.design import Design
 from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.history import journal_path, read_history
@@ -97,16 +96,6 @@ def test_sampled_designs_are_stratified_and_validation_covers_the_range(design):
     assert len({m.seed for m in found}) == 128
     held_out = [int(4 * m.parameters["a"]) for m in found if m.held_out]
     assert (len(held_out), set(held_out)) == (32, {0, 1, 2, 3})
-
-
-def test_the_difficult_region_is_recovered_from_batch_means():
-    rng = np.random.default_rng(0)
-    points, at = rng.random((60, 2)), rng.random((200, 2))
-    loss = 1 + 5 * np.exp(-((points - [0.8, 0.3]) ** 2).sum(axis=1) / 0.05)
-    rows = rng.integers(60, size=(1000, 8)).tolist()
-    batches = [(r, loss[r].mean() * 0.995**i * rng.uniform(0.8, 1.2)) for i, r in enumerate(rows)]
-    best = at[relative_loss(points, batches, at, rng).argmax()]
-    assert best == pytest.approx([0.8, 0.3], abs=0.15)
 
 
 @pytest.mark.parametrize(

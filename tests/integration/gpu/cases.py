@@ -16,6 +16,7 @@ from learners.reducers.rules import Mean
 from tests.contracts.test_every_model import MODELS, arrays
 from tests.integration.inference import cases as waves
 from tests.integration.ingest import test_surrogates as surrogates
+from tests.integration.research import kit, test_callbacks
 from tests.support.gpu.stand_in import counts
 from workflow import plugins
 from workflow.averaging.blocks import Block, Contribution
@@ -284,3 +285,19 @@ def test_nested_tensors_of_a_collated_batch_reach_the_gpu(tmp_path):
     outputs = [surrogates.wave(shift) for shift in range(30)]
     sample = {"input": outputs[0][None], "target": outputs[1][None]}
     assert resumed(tmp_path, outputs, model).predict([sample])["target"].shape == (1, 1, 32)
+
+
+def test_a_context_and_callbacks_work_on_the_gpu(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    kit.write_set()
+    chain = ({**kit.NEXT, "unroll": 2}, kit.ALPHA)
+    settings = kit.config(*chain, loss=kit.physics, predict_change=True)
+    callbacks = (test_callbacks.Watcher, test_callbacks.pictures)
+    options = {"settings": settings, "data": "set.bp5", "criterion": "error"}
+    summary = kit.run(test_callbacks.with_callbacks(*callbacks, **options))
+    assert (summary["best"]["criterion"], kit.events("callback/failed")) == ("error", [])
+    test_callbacks.check_weights()
+    model = kit.exported()
+    assert model.network.bias.is_cuda
+    assert model.losses(model.examples)["truth"] < 2e-5
+    assert model.predict(model.examples, seed=1, draws=2)["target"].shape == (4, 2, 1, 4, 6)

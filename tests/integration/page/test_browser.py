@@ -12,6 +12,7 @@ import pytest
 from playwright.sync_api import sync_playwright
 
 import billow
+from tests.integration.research.test_callbacks import pictures, with_callbacks
 from tests.support.pages import page, write_run
 from tests.support.runs import run_in
 from tests.support.telemetry import Cluster, delayed
@@ -295,3 +296,14 @@ def until(true):
     """The test's time limit ends a vain wait."""
     while not true():
         time.sleep(0.02)
+
+
+def test_the_figures_and_numbers_of_callbacks_are_shown(tab, tmp_path):
+    run = billow.run(with_callbacks(pictures), out=tmp_path / "run", inline=True)
+    with page(run.folder) as url:
+        tab.goto(url)
+        widths = "images => images.map((image) => image.naturalWidth)"
+        until(lambda: tab.locator("#callbacks img:visible").evaluate_all(widths) == [100, 6, 5])
+        tab.wait_for_selector("#callbacks figure[data-points='3']")
+        assert "../<b>" in tab.inner_text("#callbacks")
+    assert tab.said == []

@@ -1,5 +1,7 @@
 """Released names of validation, evaluation and inference."""
 
+FIELDS = "workflow.compat.adapters.field_evaluation"
+
 MODULES: dict[str, str] = {
     "learners.evaluation.guesses": "learners.evaluation.predictors",
     "learners.evaluation.judgement": "learners.evaluation.evaluator",
@@ -27,6 +29,8 @@ NAMES: dict[str, str] = {
     "learners.evaluation.evaluator:Seen": "learners.evaluation.results:BoxResult",
     "learners.evaluation.evaluator:judge": "evaluate_predictors",
     "learners.evaluation.evaluator:measured": "compute_errors",
+    "learners.evaluation.fields:LossEvaluation": f"{FIELDS}:LossEvaluation",
+    "learners.evaluation.fields:make_predictor": f"{FIELDS}:make_predictor",
     "learners.evaluation.metrics:covered": "coverage",
     "learners.evaluation.metrics:direction_right": "direction_accuracy",
     "learners.evaluation.metrics:nominal": "nominal_coverage",

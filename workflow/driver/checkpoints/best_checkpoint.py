@@ -3,6 +3,9 @@
 The validation samples and the normalisation change while a stream runs, so losses from different
 times cannot be compared. Each new checkpoint is instead compared with the best weights so far on
 the same arrays.
+
+A run that is stopped also compares its last weights. If it is resumed, it continues from the
+ranking before that, so that it ends like a run that was never stopped.
 """
 
 from __future__ import annotations
@@ -16,8 +19,9 @@ from typing import Any
 
 from workflow.driver.context import RunContext
 from workflow.errors import CheckpointError
+from workflow.plugins import suggest_name
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.state.checkpoint import BEST, checkpoint_path, read_checkpoint
+from workflow.state.checkpoint import BEST, REGULAR_BEST, checkpoint_path, read_checkpoint
 from workflow.training.validation.validator import EVALUATE
 from workflow.types import Array
 
@@ -30,15 +34,21 @@ class Ranking:
 
     Attributes:
         step: Training step of the best checkpoint.
-        loss: Its validation loss at the last comparison.
+        loss: Its validation loss, or `validation.criterion`, at the last comparison.
         compared: Training step of the last comparison.
         stale: Comparisons since the best one.
+        criterion: The name of `loss`, if it is not the validation loss.
     """
 
     step: int
     loss: float
     compared: int
     stale: int
+    criterion: str | None = None
+
+    def fields(self) -> dict[str, Any]:
+        """Return the JSON values."""
+        return {name: value for name, value in vars(self).items() if value is not None}
 
 
 class BestCheckpoint:
@@ -46,12 +56,17 @@ class BestCheckpoint:
 
     def __init__(self, run: RunContext, facts: Mapping[str, Any]) -> None:
         self._run = run
-        self.ranking = Ranking(**facts[BEST]) if BEST in facts else None
+        saved = facts.get(REGULAR_BEST, facts.get(BEST))
+        self.ranking = Ranking(**saved) if saved else None
+        self._criterion = run.config.validation.criterion
         self._state: Mapping[str, Array] | None = None
+        self._moments: Mapping[str, Array] = {}
+        self._is_measured = False  # since the run started, so with its data and its criterion
         if self.ranking:
             try:
                 path = checkpoint_path(run.folder, self.ranking.step)
-                self._state = _for_validation(read_checkpoint(path)[0])
+                state, self._moments, _ = read_checkpoint(path)
+                self._state = _for_validation(state)
             except CheckpointError as e:
                 log.warning("The search for the best checkpoint starts again: %s", e)
                 self.ranking = None
@@ -73,8 +88,17 @@ class BestCheckpoint:
         windows = run.executor.keep(run.validator.full_request(run.feed.moments))
         validate = partial(run.learners.validate, learner, EVALUATE, kind="all samples")
         calls = {"new": validate(windows)}
-        if self._state is not None:
-            calls["best"] = validate(windows, run.executor.keep(self._state))
+        asks_callbacks = self._criterion and run.callbacks.can_run()
+        if asks_callbacks:
+            calls["new numbers"] = run.callbacks.run(learner, run.training.steps, run.feed.moments)
+        if self.ranking is None:
+            return calls
+        state = run.executor.keep(self._state)
+        calls["best"] = validate(windows, state)
+        # Callbacks see physical units, so on a fixed set their numbers stay valid.
+        if asks_callbacks and not (self._is_measured and run.validator.windows.is_fixed):
+            step = self.ranking.step
+            calls["best numbers"] = run.callbacks.repeat(learner, step, self._moments, state)
         return calls
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
@@ -86,20 +110,45 @@ class BestCheckpoint:
             }
         except Exception:  # the learner group decides whose fault it is
             return old
-        losses = {name: result.mean()["total"] for name, result in results.items()}
-        losses = {name: loss for name, loss in losses.items() if math.isfinite(loss)}
-        if losses.get("new", math.inf) < losses.get("best", math.inf):
-            return Ranking(step=step, loss=losses["new"], compared=step, stale=0)
-        if old is None or not calls:
+        if not results:
             return old
-        loss = losses.get("best", old.loss)
-        return Ranking(step=old.step, loss=loss, compared=step, stale=old.stale + 1)
+        criterion = self._criterion or "total"
+        numbers = _numbers(results, "new")
+        if criterion not in numbers:
+            log.warning(
+                "validation.criterion: step %d has no number '%s', so it is not ranked.%s",
+                *(step, criterion, suggest_name(criterion, numbers)),
+            )
+            return old
+        new = numbers[criterion]
+        best = _numbers(results, "best").get(criterion, old.loss) if old else math.nan
+        ranking = partial(Ranking, compared=step, criterion=self._criterion)
+        if math.isfinite(new) and not (math.isfinite(best) and best <= new):
+            return ranking(step=step, loss=new, stale=0)
+        if old is None:
+            return None
+        loss = best if math.isfinite(best) else old.loss
+        return ranking(step=old.step, loss=loss, stale=old.stale + 1)
 
-    def adopt(self, ranking: Ranking | None, step: int, state: Mapping[str, Array]) -> None:
+    def adopt(
+        self,
+        ranking: Ranking | None,
+        step: int,
+        state: Mapping[str, Array],
+        moments: Mapping[str, Array],
+    ) -> None:
         """Record the ranking of a checkpoint that was written."""
+        self._is_measured |= ranking != self.ranking
         self.ranking = ranking
         if ranking and ranking.step == step:
+            self._moments = moments
             self._state = _for_validation(state)
+
+
+def _numbers(results: Mapping[str, Any], weights: str) -> dict[str, float]:
+    """Return the callbacks' numbers and the loss terms of the "new" or the "best" weights."""
+    returned = results.get(f"{weights} numbers")
+    return {**(returned.numbers if returned else {}), **results[weights].mean()}
 
 
 def _for_validation(state: Mapping[str, Array]) -> dict[str, Array]:

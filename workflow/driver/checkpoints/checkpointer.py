@@ -35,6 +35,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_
 from workflow.state.checkpoint import (
     BEST,
     INCOMPLETE,
+    REGULAR_BEST,
     OnlyWeightsSaved,
     ResumeState,
     checkpoint_path,
@@ -59,6 +60,7 @@ class RunSnapshot(DataSnapshot):
     request: Any = None  # the call that returns it
     losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
+    interim: bool = False  # the run stops between two of its regular comparisons
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     source: str = ""  # the learner that supplies the weights
     digest: str = ""  # of the majority's weights; "" if no learner reported one
@@ -93,7 +95,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._every = run.config.learners.checkpoint_every
         self._taken = steps // self._every
         self.best: BestCheckpoint | None = None
-        if run.config.validation.keep_best or run.config.validation.patience:
+        if run.config.validation.ranks_checkpoints:
             self.best = BestCheckpoint(run, resumed or {})
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
@@ -223,8 +225,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         ranking = self.best.ranking if self.best else None
         return (
             checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
-            | _describe_windows(self._run)
-            | ({BEST: vars(ranking)} if ranking else {})
+            | describe_windows(self._run)
+            | ({BEST: ranking.fields()} if ranking else {})
         )
 
     def _lasting(self, reference: Any, state: Mapping[str, Array]) -> Any:
@@ -246,12 +248,15 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
-            facts=_describe_windows(run),
+            facts=describe_windows(run),
             losses=divergence.request_losses(run, source.node),
         )
-        stopped_early = final and run.status != "ended"
-        if self.best and not stopped_early:
+        if self.best:
             snapshot.rivals = self.best.request(source.node)
+            snapshot.interim = final and run.status != "ended"
+            if snapshot.interim:
+                regular = self.best.ranking
+                snapshot.facts = {**snapshot.facts, REGULAR_BEST: regular and regular.fields()}
         snapshot.nodes = {**data.nodes, **run.training.reducers.state()}
         snapshot.waiting.add(DIGEST)
         run.learners.agreed(partial(self._digest_arrived, snapshot))
@@ -299,7 +304,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 facts=checkpoint_metadata(run.plan, digest)
                 | dict(snapshot.facts)
                 | divergence.checkpoint_verdict(run.executor, snapshot.losses)
-                | ({BEST: vars(ranking)} if ranking else {}),
+                | ({BEST: ranking.fields()} if ranking else {}),
                 keep=run.config.learners.keep_checkpoints,
                 rest=partial(self._rest, snapshot),
                 run_tasks=run_here if self.frames_in_driver else self._shard_io.run,
@@ -327,7 +332,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             step=snapshot.step,
             wait_s=snapshot.wait_s,
             busy_s=time.monotonic() - began,
-            **({BEST: vars(ranking)} if ranking else {}),
+            **({BEST: ranking.fields()} if ranking else {}),
         )
         if model_error is not None:
             raise model_error
@@ -340,8 +345,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self._only_weights = None
         if self._unwritten is snapshot:
             self._unwritten = None
-        if self.best:
-            self.best.adopt(ranking, snapshot.step, state)
+        if self.best and not snapshot.interim:
+            self.best.adopt(ranking, snapshot.step, state, snapshot.moments)
 
     def _rank(self, snapshot: RunSnapshot) -> tuple[Ranking | None, BaseException | None]:
         """Return the ranking, and any error in the model, which must not cost the checkpoint."""
@@ -371,7 +376,7 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
     }
 
 
-def _describe_windows(run: RunContext) -> dict[str, Any]:
+def describe_windows(run: RunContext) -> dict[str, Any]:
     """Return what inference needs to know of the time windows; see `source_facts`."""
     if (ordered := run.ingest.in_flight.ordered) is None:
         return {WINDOWS: {"period": None, "source": None}}

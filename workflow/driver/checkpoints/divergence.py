@@ -17,7 +17,7 @@ FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFuture]:
     """Ask for the held-out losses of the "first" and the "last" weights, if there are samples."""
-    if not len(run.validator.windows) or run.learners.initial_state is None:
+    if not run.validator.can_validate(run.feed.moments) or run.learners.initial_state is None:
         return {}
     windows = run.executor.keep(run.validator.periodic_request(run.feed.moments))
     return {

@@ -36,11 +36,12 @@ from workflow.monitor import snapshot_folder, tensorboard
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawSamples
 from workflow.runtime.executor import Executor
+from workflow.state import images
 from workflow.state.checkpoint import (
     FOLDER,
     INCOMPLETE,
     ResumeState,
-    best_step,
+    best_steps,
     checkpoint_path,
     decode_json,
     list_checkpoints,
@@ -71,7 +72,7 @@ FREE = (  # keys of `replay` that may change
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"
 # Field values that select the behaviour of checkpoints written before the field existed.
-FORMER = (("by", "uniform"), ("outlier", None))
+FORMER = (("by", "uniform"), ("outlier", None), ("float64", True))
 FLOOR = "transforms.normaliser.floor"
 
 
@@ -201,10 +202,11 @@ def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
     shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
     if saved.base is not None:
         shutil.copytree(saved.base, folder / FOLDER / saved.base.name)
-    if (step := best_step(saved.path)) is not None and step != saved.facts["step"]:
+    for step in best_steps(saved.path) - {saved.facts["step"]}:
         with suppress(FileNotFoundError, FileExistsError):
             shutil.copytree(checkpoint_path(saved.home, step), checkpoint_path(folder, step))
-    for name in (snapshot_folder.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
+    # The first two are slow to rebuild from a long journal.
+    for name in (snapshot_folder.FOLDER, tensorboard.FOLDER, images.FOLDER):
         if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
             with suppress(OSError):  # the original may be running
                 shutil.copytree(saved.home / name, folder / name, symlinks=True)
@@ -249,6 +251,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
     return {
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
         **design_settings(config),
+        **({"validation.data": "set"} if config.validation.data else {}),  # its files may move
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),

@@ -23,6 +23,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.cursor import transferred_bytes
 from workflow.ingest.offline import Selection, read_iterations
 from workflow.loggers.processes import check_loggers
+from workflow.model_abilities import wants_context
 from workflow.protocols import Producer
 from workflow.recipes import RawSamples
 from workflow.source_abilities import EstimatesSize, ListsOutputs
@@ -97,6 +98,8 @@ def _random_sample(plan: Plan) -> Sample | None:
     shapes, rng = _known_shapes(plan), np.random.default_rng(0)
     values = sum(map(math.prod, shapes.values()))
     if not 0 < values <= MAX_RANDOM_VALUES or chains.is_ragged(plan.chain):
+        return None
+    if wants_context(plan.model):  # its parameters cannot be guessed
         return None
     arrays = {name: rng.random(shape, dtype=np.float32) for name, shape in shapes.items()}
     box = Box(index=0, offset=(0,), extent=(1,))
@@ -253,7 +256,7 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
     if chains.is_ragged(plan.chain):
         arrays = ragged.join([sample.arrays] * count)
     if (normaliser := plan.normaliser) is None:
-        return arrays
+        return RawSamples(arrays, None, {}).gather()
     with _stage("the normaliser"):
         moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
         return RawSamples(arrays, normaliser, moments).gather()

@@ -7,16 +7,19 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from workflow import plugins
+from workflow import plugins, ragged
 from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
 from workflow.errors import ConfigError
+from workflow.model_abilities import wants_context
 from workflow.protocols import Transform
+from workflow.transform_abilities import AdaptsToRanges, supports
 
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"
+CONTEXT = "transforms.context:AddContext"
 
 
 def build_optimizer(config: LearnersConfig) -> Any:
@@ -92,7 +95,27 @@ def build_chain(
         made = {name for stage in chain.values() for name in stage.makes()}
         outputs = {name: shape for name, shape in needs.items() if name not in made}
         chain[last] = dataclasses.replace(chain[last], outputs=outputs)
-    return tuple(chain.values())
+    return _with_context(config, [_for_ensemble(config, stage) for stage in chain.values()])
+
+
+def _for_ensemble(config: Config, stage: Transform) -> Transform:
+    ensemble = config.source.ensemble
+    if ensemble is None or not supports(stage, AdaptsToRanges):
+        return stage
+    return stage.for_ranges(ensemble.ranges)
+
+
+def _with_context(config: Config, chain: list[Transform]) -> tuple[Transform, ...]:
+    """Append the stage that a model with a context needs."""
+    model = plugins.build(config.learners.model, "learners.model")
+    if not wants_context(model):
+        return tuple(chain)
+    if ragged.collates(model) or config.learners.stages is not None:
+        raise ConfigError(
+            "learners.model: a loss with a context cannot be combined with collate or "
+            "learners.stages."
+        )
+    return (*chain, plugins.load(CONTEXT, "learners.model").after(chain))
 
 
 def _function(spec: PlugIn, where: str) -> Any:

@@ -22,16 +22,19 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
     Raises:
         ConfigError: Every time window would contain a validation frame.
     """
-    by_member = config.source.ensemble is not None  # then no frames are held out
+    validation = config.validation
+    holds_out_frames = config.source.ensemble is None and not validation.data
+    if validation.data:
+        config = _with_default(config, "validation", "evaluate_samples", validation.max_samples)
     for stage in chain:
         if not supports(stage, HasDefaults):
             continue
         for key, value in stage.defaults(chain).items():
             section, field = current_path(key).split(".")
-            if not (section == "validation" and by_member):
+            if section != "validation" or holds_out_frames:
                 config = _with_default(config, section, field, value)
     windows = chains.time_windows(chain)
-    if windows is not None and not by_member:
+    if windows is not None and holds_out_frames:
         _check_validation_period(windows, config.validation.every)
     return config
 

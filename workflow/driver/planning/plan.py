@@ -57,6 +57,7 @@ from workflow.protocols import (
 )
 from workflow.streams.generator import build_producer
 from workflow.training.replay.pacing import check_pacing
+from workflow.training.validation.callbacks import check_callbacks
 from workflow.types import Array
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
@@ -224,6 +225,7 @@ def _plan(config: Config) -> Plan:
     check_rollouts(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")
     _check_average(config, learner)
+    check_callbacks(config, learner)
     rule = _rule(config.reducer.rule)
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
@@ -487,7 +489,7 @@ def _check_training(config: Config, schema: SourceSchema) -> None:
         return
     every = config.validation.every
     held_out = len(range(every // 2, schema.iterations, every))  # as in partition.is_held_out
-    trained_on = schema.iterations - held_out
+    trained_on = schema.iterations - (0 if config.validation.data else held_out)
     check_pacing(config, trained_on * schema.boxes)
 
 

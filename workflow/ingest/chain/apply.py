@@ -24,6 +24,7 @@ from numpy.typing import DTypeLike
 
 from workflow import ragged, stored
 from workflow import transform_abilities as abilities
+from workflow.context_arrays import TIME_STEP, context_of, without_context
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import (
     after_window,
@@ -173,6 +174,8 @@ def measure(
                     f"'{name}' has invalid cells, which {type(normaliser).__name__} cannot skip. "
                     "Use the default normaliser, or fill them in a transform."
                 )
+    if TIME_STEP in sample.arrays:
+        sample = replace(sample, arrays=without_context(sample.arrays))
     return normaliser.measure(ragged.measurable(sample) if is_ragged(chain) else sample)
 
 
@@ -303,7 +306,7 @@ def _to_sample(
         iteration=original.iteration,
         time_s=original.time_s,
         box=original.box,
-        arrays=arrays,
+        arrays=arrays | context_of(result.arrays),
         member=original.member,
         masked=masked,
     )

@@ -33,6 +33,8 @@ from workflow.types import Array, Batch, Key
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
 OPTIONAL_QUEUE = 4  # times `prepare`: the longest queue that may get a step which is not due
 
+LossListener = Callable[[Sequence[Key], float | Sequence[float]], None]  # a mean, or one per sample
+
 
 class BatchScheduler:
     """Drives the replay shards, and keeps the queue of the coming steps' micro-batches.
@@ -63,7 +65,7 @@ class BatchScheduler:
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
         lag: int = 0,
-        on_loss: Callable[[Sequence[Key], float], None] | None = None,
+        on_loss: LossListener | None = None,
         capacity: int = 0,
         checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
     ) -> None:
@@ -252,10 +254,25 @@ class BatchScheduler:
         first_used = self._ledger.trained(recent, replayed)
         return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
 
+    @property
+    def wants_losses(self) -> bool:
+        """Whether a replay policy or the ensemble's design depends on the losses."""
+        return bool(self._lag) or self._on_loss is not None
+
+    def note_sample_losses(
+        self, step: int, part: int, samples: Sequence[Key], losses: Sequence[float]
+    ) -> None:
+        """Record a loss for each sample. Any that come too late for their `lag` count at once."""
+        if self._on_loss is not None:
+            self._on_loss(samples, losses)
+        if self._lag:
+            by_shard = self.losses.setdefault(max(step, self._batches_made - self._lag), {})
+            singles = [([sample], loss) for sample, loss in zip(samples, losses, strict=True)]
+            by_shard.setdefault(part, []).extend(singles)
+
     def note_losses(self, prepared: PreparedStep, losses: Iterable[tuple[int, float]]) -> None:
         """Record (micro-batch, loss) pairs. Loss-prioritised shards get them `lag` steps later."""
-        wanted = self._lag or self._on_loss is not None
-        if not wanted or prepared.step < self._repeats_until:
+        if not self.wants_losses or prepared.step < self._repeats_until:
             return
         for part, loss in losses:
             samples = prepared.manifests[part].samples

@@ -15,13 +15,16 @@ from typing import Any, ClassVar
 import numpy as np
 
 from workflow import scores
+from workflow.context_arrays import without_context
 from workflow.model_abilities import (
     Draws,
     ModelAttributes,
     PredictingLearner,
+    Predicts,
     Reconstructs,
     predicts_cloud,
     supports,
+    takes_context,
 )
 from workflow.protocols import Imagines
 from workflow.recipes import Deferred
@@ -32,7 +35,7 @@ from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.transform_abilities import SharesScale
 from workflow.types import Array, Sample
 from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import single_step, step_shapes
+from workflow.windows.steps import INPUT, single_step, step_shapes
 
 EVENT = "validation/baselines"
 MIN_SAMPLES = 3  # in one comparison
@@ -91,7 +94,7 @@ class Comparison(Deferred):
     history: int
 
     def _stacked(self) -> dict[str, Array]:
-        steps = [single_step(sample, self.history) for sample in self.samples]
+        steps = [single_step(without_context(sample), self.history) for sample in self.samples]
         return {name: np.stack([step[name] for step in steps]) for name in steps[0]}
 
     def _normalised(self, raw: Arrays) -> dict[str, Array]:
@@ -238,6 +241,10 @@ def make_comparison(
     attributes = ModelAttributes(model)
     cloud = attributes.declared_cloud
     target = attributes.declared_target
+    inputs = attributes.inputs or ()
+    if takes_context(model) and supports(model, Predicts):  # it need not name the usual arrays
+        target = attributes.target
+        inputs = inputs or (INPUT,)
     if cloud is None and target is None:
         return None
     shapes = step_shapes(samples[0].arrays, history)
@@ -254,7 +261,7 @@ def make_comparison(
         if supports(model, Reconstructs):
             return Reconstruction(*common, cloud, attributes.scored_column)
     if target is not None and target in shapes:
-        return Regression(*common, attributes.inputs or (), target)
+        return Regression(*common, inputs, target)
     return None
 
 

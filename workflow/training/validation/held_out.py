@@ -9,7 +9,9 @@ If a window has no room for all boxes, successive windows take different ones; s
 of one window can be compared between steps, but those of two windows may be of different boxes.
 
 In an ensemble, a window is one held-out member. It fills while the member runs. Its outputs are
-thinned in the same way, and also take turns over the boxes.
+thinned in the same way, and also take turns over the boxes. The members so far share all the room.
+
+A fixed validation set is a single window.
 """
 
 from __future__ import annotations
@@ -89,10 +91,22 @@ class HeldOutWindows:
         self._offered = 0  # held-out iterations so far
         self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
         self._nodes_lost = 0
+        self.is_fixed = False
         self.by_reference = False  # whether samples have stored arrays, which only learners fetch
 
     def __len__(self) -> int:
         return len(self._windows)
+
+    def fix(self, samples: Sequence[Sample]) -> None:
+        """Use these samples and no others, not even those of a checkpoint."""
+        self._windows = [HeldOutWindow(tuple(samples), 0)]
+        self.by_reference = any(stored.any_stored(sample.arrays) for sample in samples)
+        self.is_fixed = True
+
+    def _share(self, samples: int) -> int:
+        """Return each window's part of a budget. Iterations leave room for all later ones."""
+        is_divided = self._windows and (self.is_fixed or self._windows[0].samples[0].member)
+        return max(1, samples // (len(self._windows) if is_divided else self._limit))
 
     def add(self, samples: Sequence[Sample]) -> None:
         """Add a held-out iteration, or the boxes whose turn it is if there are too many."""
@@ -115,11 +129,15 @@ class HeldOutWindows:
         if len(self._windows) > self._limit:
             self._windows = self._windows[::2]
             self._stride *= 2
+        if member is not None:
+            self._windows = [self._thinned(window) for window in self._windows]
 
     def _kept_boxes(self, samples: Sequence[Sample], turn: int) -> tuple[Sample, ...]:
         """Copy the samples to keep of one output. A member's window needs room for several."""
-        room = self._keep // self._limit
-        most = room if samples[0].member is None else math.isqrt(room)
+        if samples[0].member is None:
+            most = self._keep // self._limit
+        else:
+            most = math.isqrt(self._keep // max(1, len(self._windows)))
         ordered = sorted(samples, key=lambda sample: sample.key)
         return tuple(map(_copy_sample, rotate(ordered, most, turn)))
 
@@ -129,17 +147,30 @@ class HeldOutWindows:
             first = window.samples[0].member
             if first is None or first.index != member.index:
                 continue
-            kept = list(window.samples)
-            if member.step > first.step:
-                kept += self._kept_boxes(samples, (window.turn or 0) + member.step - first.step)
-            while True:
-                stride = self._members[member.index]
-                kept = [s for s in kept if s.member and (s.member.step - first.step) % stride == 0]
-                is_one_output = kept[-1].iteration == kept[0].iteration
-                if is_one_output or len(kept) <= self._keep // self._limit:
-                    break
-                self._members[member.index] *= 2
-            self._windows[i] = replace(window, samples=tuple(kept))
+            outputs = member.step - first.step
+            if outputs > 0 and outputs % self._members[member.index] == 0:
+                added = self._kept_boxes(samples, (window.turn or 0) + outputs)
+                self._windows[i] = self._thinned(replace(window, samples=window.samples + added))
+
+    def _thinned(self, window: HeldOutWindow) -> HeldOutWindow:
+        """Halve the outputs of a member's window until it fits its share."""
+        first = window.samples[0].member
+        if first is None:
+            return window
+        room = self._share(self._keep)
+        kept = window.samples
+        stride = self._members.get(first.index, 1)
+        while len(kept) > room and kept[-1].iteration != kept[0].iteration:
+            stride *= 2
+            kept = tuple(s for s in kept if s.member and (s.member.step - first.step) % stride == 0)
+        if first.index in self._members:
+            self._members[first.index] = stride
+        return replace(window, samples=rotate(kept, room, window.turn or 0))
+
+    def selection(self, max_samples: int) -> list[Sample]:
+        """Return the samples of `request`."""
+        per_window = self._share(max_samples)
+        return [sample for window in self._windows for sample in window.select(per_window)]
 
     def samples(self) -> list[Sample]:
         """Return the samples of all windows, oldest window first."""
@@ -178,7 +209,7 @@ class HeldOutWindows:
         every call.
         """
         normalisation = (self._normaliser, dict(moments))
-        per_window = max(1, max_samples // self._limit)
+        per_window = self._share(max_samples)
         parts = {}
         for window in self._windows:
             samples = window.select(per_window)
@@ -230,6 +261,8 @@ class HeldOutWindows:
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state without lost samples; raise CheckpointError if it is corrupt."""
+        if self.is_fixed:
+            return
         try:
             stride, offered = (int(n) for n in state["counts"])
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())

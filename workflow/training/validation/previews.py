@@ -179,7 +179,7 @@ class Previews:
         now = time.monotonic()
         self._due_at = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began_at))
         window = windows.newest()
-        samples = [sample.arrays for sample in window.samples]
+        samples = [sample.arrays for sample in window.select(EVALUATION_SAMPLES)]
         if not self._fields:
             mapped = _mapped_samples(windows.samples()) if self._has_clouds else ()
             return ParticlePreview(window.name, samples, normalisation, windows.history, mapped)

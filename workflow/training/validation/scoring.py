@@ -14,6 +14,7 @@ from itertools import islice, pairwise
 from typing import Any
 
 from workflow import stored
+from workflow.context_arrays import with_parameters
 from workflow.protocols import Normaliser
 from workflow.recipes import Deferred, LazyWindows, RawSamples
 from workflow.types import Array
@@ -52,6 +53,7 @@ class Normalisation:
 
 def stack(samples: Sequence[Arrays]) -> dict[str, Array]:
     """Stack the arrays of one or more samples. Stored arrays remain stored."""
+    samples = [with_parameters(sample, samples[0]) for sample in samples]
     return {name: stored.stack([sample[name] for sample in samples]) for name in samples[0]}
 
 

@@ -151,6 +151,10 @@ class Validator:
             if rollout is not None:
                 send("predict", rollout, self._record_rollout)
 
+    def can_validate(self, moments: Mapping[str, Array]) -> bool:
+        """Return whether there are samples, and the statistics to normalise them with."""
+        return len(self.windows) > 0 and (self._normaliser is None or bool(moments))
+
     def periodic_request(self, moments: Mapping[str, Array]) -> LossRequest:
         """Return a request for the losses on the samples of one pass."""
         return self.windows.request(moments, max_samples=self._config.evaluate_samples)
@@ -185,7 +189,7 @@ class Validator:
             The losses of the "first" and the "last" weights on all samples, or {} if the learner
             failed or was too slow.
         """
-        if not len(self.windows):
+        if not self.can_validate(moments):
             return {}
         normalisation = Normalisation(self._normaliser, dict(moments))
         all_samples = executor.keep(self.full_request(moments))

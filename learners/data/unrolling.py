@@ -1,0 +1,79 @@
+"""Feed a network its own output during training, for samples of several steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from learners.data.inputs import VALID
+from workflow.context_arrays import MEAN, STD, STEP
+from workflow.windows.rollout import latest_frame
+from workflow.windows.steps import INPUT, TARGET
+
+
+class TrainingRollout:
+    """The differentiable counterpart of `workflow.windows.rollout.Rollout`.
+
+    Invalid cells are 0 here, and have a mask. `workflow.windows.steps` describes the arrays.
+
+    Attributes:
+        steps: The number of steps of each sample.
+    """
+
+    def __init__(self, arrays: Mapping[str, Tensor], history: int) -> None:
+        inputs = arrays[INPUT]
+        self._constant = {n: a for n, a in arrays.items() if n.startswith((MEAN, STD, STEP))}
+        others = {INPUT, INPUT + VALID, *self._constant}
+        self._by_step = {name: array for name, array in arrays.items() if name not in others}
+        if arrays[TARGET].ndim <= inputs.ndim:  # a sample of one step has no axis of steps
+            self._by_step = {name: array[:, None] for name, array in self._by_step.items()}
+        self.steps, self._channels = self._by_step[TARGET].shape[1:3]
+        self._history = history
+        end = history * self._channels
+        self._frames = inputs[:, :end]
+        self._given = inputs[:, end:].tensor_split(self.steps, dim=1)
+        self._valid_frames = None
+        self._valid_start = None  # of the newest true frame; its invalid cells stay invalid
+        if INPUT + VALID in arrays:
+            self._valid_frames = arrays[INPUT + VALID][:, :end]
+            self._valid_start = latest_frame(self._valid_frames, history, self._channels)
+
+    def add_noise(self, noise_like: Callable[[Tensor], Tensor]) -> None:
+        """Perturb the valid cells of the initial frames."""
+        noise = noise_like(self._frames)
+        if self._valid_frames is not None:
+            noise = noise * self._valid_frames
+        self._frames = self._frames + noise
+
+    def arrays(self, step: int) -> dict[str, Tensor]:
+        """Return the arrays of one step, whose input begins with the current frames.
+
+        The target's mask also leaves out the cells that were invalid at the start.
+        """
+        arrays = {name: array[:, step] for name, array in self._by_step.items()}
+        arrays[INPUT] = torch.cat([self._frames, self._given[step]], dim=1)
+        if self._valid_start is not None:
+            arrays[TARGET + VALID] = self._valid_start & arrays.get(TARGET + VALID, True)
+        return arrays | self._constant
+
+    def latest_frame(self) -> Tensor:
+        return self._frames[:, -self._channels :]
+
+    def advance(self, output: Tensor) -> None:
+        """Replace the oldest frame by an output."""
+        if self._valid_start is not None:
+            output = output * self._valid_start
+        if self._history == 1:  # saves a copy
+            self._frames = output
+        else:
+            self._frames = torch.cat([self._frames[:, self._channels :], output], dim=1)
+
+
+def mean_over_steps(steps: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
+    """Average the loss terms. Several steps add the terms "first_step" and "last_step"."""
+    if len(steps) == 1:
+        return dict(steps[0])
+    means = {name: torch.stack([terms[name] for terms in steps]).mean() for name in steps[0]}
+    return means | {"first_step": steps[0]["total"], "last_step": steps[-1]["total"]}

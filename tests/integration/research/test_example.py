@@ -1,0 +1,28 @@
+"""The example that combines a physics term, a fixed set, a callback and steering."""
+
+import runpy
+import shutil
+from pathlib import Path
+
+import pytest
+
+from learners.surrogate import assemble, contents
+from tests.integration.research import kit
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "kolmogorov"
+
+
+@pytest.mark.slow
+def test_kolmogorov_flow_trains_and_its_physics_term_is_zero_on_the_truth():
+    shutil.copytree(EXAMPLE, ".", dirs_exist_ok=True)
+    short = ("source.ensemble.members=4", "limits={}", "learners.model.network.width=8")
+    summary = kit.run("train.yaml", *short)
+    assert summary["loss_last"] < summary["loss_first"]
+    assert summary["best"]["criterion"] == "spectrum_error"
+    assert Path("run/images/spectrum-000100.png").is_file()
+
+    model = assemble(*contents(Path("run"))[1:])
+    predicted = model.losses(model.examples)["physics"]
+    loss = runpy.run_path("flow.py")["physics_loss"]
+    vars(model.network)["billow_loss"] = lambda _, target, context: loss(target, target, context)
+    assert model.losses(model.examples)["physics"] < 1e-8 < 1e-3 < predicted
