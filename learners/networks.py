@@ -169,7 +169,7 @@ def loss_terms(
     """Return a model's loss terms; raise ConfigError unless they are scalars with a "total"."""
     if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
         return _terms_with_context(model, network, arrays, generator)
-    return _checked_terms(model.losses(network, arrays, generator))
+    return checked_terms(model.losses(network, arrays, generator))
 
 
 def _terms_with_context(
@@ -181,7 +181,7 @@ def _terms_with_context(
     def terms_of(step: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         context = LossContext(step, target=target, training=generator is not None)
         result = model.losses(network, without_context(step), generator, context=context)
-        return _checked_terms(result)
+        return checked_terms(result)
 
     history = int(arrays[HISTORY].max()) if HISTORY in arrays else 0
     first: dict[str, Any] = {name: tensor[0] for name, tensor in arrays.items()}
@@ -201,7 +201,8 @@ def _terms_with_context(
     return mean_over_steps(terms)
 
 
-def _checked_terms(result: Any) -> Mapping[str, Tensor]:
+def checked_terms(result: Any) -> Mapping[str, Tensor]:
+    """Return the result of a loss as terms; see `loss_terms`."""
     terms = result if isinstance(result, Mapping) else {"total": result}
     if "total" not in terms:
         raise ConfigError(

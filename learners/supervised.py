@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import islice
 from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 
 from learners.components.change_scale import add_change_scale, change_scale, update_change_scale
+from learners.components.field_memory import (
+    add_channel_count,
+    channel_count,
+    set_channel_count,
+    with_memory,
+)
 from learners.components.losses import RelativeError
+from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
 from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.graph_network import GraphNetwork
-from learners.networks import infer, seeded_rng
+from learners.networks import checked_terms, infer, seeded_rng
 from learners.runtime.compiled import unwrap_compiled
 from learners.unet import UNet
 from workflow.errors import ConfigError, DataError
@@ -57,6 +65,10 @@ class Supervised:
         predict_change: The network's output is the change since the latest input frame, in units
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
+        segment: Backpropagate through only this many unrolled steps at a time, which bounds the
+            memory; see `learners.components.segments`.
+        memory: Give the network this many Legendre coefficients in place of all input frames but
+            the latest; see `learners.components.field_memory`.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
     """
 
@@ -73,11 +85,18 @@ class Supervised:
     pushforward: bool = False
     noise: float = 0.0
     predict_change: bool = False
+    segment: int | None = None
+    memory: int | None = None
     input_frames: int = 0
 
     def __post_init__(self) -> None:
         if not 0 <= self.noise < float("inf"):
             raise ConfigError(f"noise must be 0 or more, got {self.noise}.")
+        for name, count in (("segment", self.segment), ("memory", self.memory)):
+            if count is not None and count < 1:
+                raise ConfigError(f"{name} must be at least 1, got {count}.")
+        if self.segment and self.pushforward:
+            raise ConfigError("pushforward trains on one step, so it takes no segment.")
         if self.keep_statistics and not self.init_from:
             raise ConfigError("keep_statistics requires init_from.")
         has_next_step_arrays = INPUT in self.inputs and self.target == TARGET
@@ -135,6 +154,8 @@ class Supervised:
             vars(network)[LOSS] = loss  # not as a submodule, which nn.Sequential would call
         if self.predict_change:
             add_change_scale(network)
+        if self.memory:
+            add_channel_count(network)
         return network
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -156,6 +177,10 @@ class Supervised:
         return {self.target: latest + change_scale(network, change) * change}
 
     def _forward(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
+        if self.memory:
+            sizes = {"order": self.memory, "frames": self.input_frames}
+            encoded = with_memory(arrays[INPUT], channels=channel_count(network), **sizes)
+            arrays = {**arrays, INPUT: encoded}
         inputs = [arrays[name] for name in self.inputs]
         if self.autocast:
             with torch.autocast(inputs[0].device.type, torch.bfloat16):
@@ -189,14 +214,31 @@ class Supervised:
     ) -> dict[str, Tensor]:
         """Average the terms over a sample's steps. `generator` is None in validation."""
         rollout = TrainingRollout(arrays, self.input_frames)
+        if self.memory:
+            set_channel_count(network, rollout.latest_frame().shape[1])
         trained = range(rollout.steps)
         if generator is not None and self.noise:
             rollout.add_noise(lambda frames: self.noise * _normal_like(frames, generator))
         if generator is not None and self.pushforward:
             only = int(torch.randint(rollout.steps, (), generator=generator))
             trained = range(only, only + 1)
-        learns_change = generator is not None and self.predict_change
-        terms = []
+        steps = self._step_terms(network, rollout, trained, training=generator is not None)
+        if generator is None or not self.segment:
+            return mean_over_steps(list(steps))
+        gradients = SegmentGradients(network)
+        finished = []
+        while segment := list(islice(steps, self.segment)):
+            gradients.add(torch.stack([terms["total"] for terms in segment]).sum() / rollout.steps)
+            rollout.detach()
+            finished += [{name: term.detach() for name, term in t.items()} for t in segment]
+        means = mean_over_steps(finished)
+        return means | {"total": gradients.attach(means["total"])}
+
+    def _step_terms(
+        self, network: nn.Module, rollout: TrainingRollout, trained: range, *, training: bool
+    ) -> Iterator[Mapping[str, Tensor]]:
+        """Yield the terms of each trained step, once the rollout has advanced beyond it."""
+        learns_change = training and self.predict_change
         for step in range(trained.stop):
             now = rollout.arrays(step)
             target = now[TARGET]
@@ -211,15 +253,16 @@ class Supervised:
                 scale = change_scale(network, target)
                 predicted_change = (output - latest) / scale
                 true_change = (target - latest) / scale
-                terms.append(self._terms(network, predicted_change, true_change, valid, {}))
+                terms = self._terms(network, predicted_change, true_change, valid, {})
             else:
-                keywords = self._loss_keywords(now, training=generator is not None)
+                keywords = self._loss_keywords(now, training=training)
                 output = self.predict(network, now)[TARGET]
-                terms.append(self._terms(network, output, target, valid, keywords))
+                terms = self._terms(network, output, target, valid, keywords)
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
                 rollout.advance(output)
-        return mean_over_steps(terms)
+            if step in trained:
+                yield checked_terms(terms)
 
     def _terms(
         self,

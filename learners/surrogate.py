@@ -19,7 +19,7 @@ import json
 import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
@@ -31,6 +31,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import Tensor, nn
 
+from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
@@ -46,12 +47,18 @@ from learners.networks import (
     wants_gpu,
 )
 from learners.state.snapshots import with_weights
+from learners.supervised import Supervised
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs
 from workflow.context_arrays import context_of, statistics, without_context
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.model_abilities import ChoosesPrecision, ModelAttributes, wants_context
+from workflow.model_abilities import (
+    ChangesHistory,
+    ChoosesPrecision,
+    ModelAttributes,
+    wants_context,
+)
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -183,19 +190,48 @@ class Surrogate:
         Raises:
             DataError: The model cannot take its own output, or an argument does not fit it.
         """
+        model, memory = self.recurrent()
         once = partial(
             roll_out,
-            self.predict,
+            model.predict,
             self.about,
             _filled(state),
             steps,
             given=None if given is None else _filled(given),
             parameters=parameters or {},
             time_s=time_s,
-            channels=self.examples[INPUT].shape[1] if INPUT in self.examples else None,
+            channels=model.examples[INPUT].shape[1] if INPUT in model.examples else None,
+            memory=memory,
         )
         with self.seeded(seed):
             return once() if draws is None else np.stack([once() for _ in _count(draws)], axis=1)
+
+    def recurrent(self) -> tuple[Surrogate, RecurrentMemory | None]:
+        """Return the model that takes the state of its `memory` as its frames, and that memory.
+
+        Any other model is returned as it is. So is an ONNX graph, which has only the parallel form.
+        """
+        if "onnx" in self.about or not (isinstance(self.model, Supervised) and self.model.memory):
+            return self, None
+        frames = self.model.memory + 1
+        channels = channel_count(self.network)
+        normaliser, moments = self.normaliser, self.moments
+        means = np.zeros(channels)
+        if supports(normaliser, ChangesHistory):
+            normaliser, moments = normaliser.with_history(frames, moments)
+            means = moments[f"{TARGET}/mean"]
+        elif normaliser is not None:
+            return self, None
+        surplus = (self.model.input_frames - frames) * channels
+        model = replace(
+            self,
+            model=replace(self.model, input_frames=frames),
+            about={**self.about, "history": frames},
+            examples={n: a[:, surplus:] if n == INPUT else a for n, a in self.examples.items()},
+            normaliser=normaliser,
+            moments=moments,
+        )
+        return model, RecurrentMemory(order=frames - 1, frames=self.model.input_frames, means=means)
 
     @property
     def masks(self) -> bool:

@@ -127,6 +127,17 @@ class ChannelNormaliser(RunningNormaliser):
         shape = (-1,) + (1,) * axes
         return mean.reshape(shape), std.reshape(shape)
 
+    def with_history(self, history: int, moments: Moments) -> tuple[ChannelNormaliser, Moments]:
+        """Return a normaliser and moments with the same scales, for another number of frames."""
+        shared = self._shared(moments)
+        given = _statistics(INPUT, moments)[:, self.history * shared.shape[1] :]
+        changed = dict(moments)
+        inputs = np.hstack([*[shared] * history, given])
+        for name, (mean, variance) in ((INPUT, inputs), (TARGET, shared)):
+            changed[f"{name}/mean"] = mean
+            changed[f"{name}/m2"] = variance * moments[f"{name}/count"]
+        return replace(self, history=history), changed
+
     def _one_step(self, name: str, moments: Moments) -> tuple[Float64, Float64]:
         """Return the mean and std of each channel of one model step."""
         key = [(part, np.asarray(values).tobytes()) for part, values in moments.items()]

@@ -169,6 +169,14 @@ class ChoosesPrecision(Protocol):
     def dtype(self, name: str, moments: Mapping[str, Array]) -> Any: ...
 
 
+class ChangesHistory(Protocol):
+    """A normaliser that can scale an input with another number of frames in the same way."""
+
+    def with_history(
+        self, history: int, moments: Mapping[str, Array]
+    ) -> tuple[Any, Mapping[str, Array]]: ...
+
+
 # ---------------------------------------------------------------- learners
 
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from workflow.errors import ConfigError
 
 
-def state_matrices(order: int, window: int) -> tuple[Tensor, Tensor]:
+def state_matrices(order: int, window: float) -> tuple[Tensor, Tensor]:
     """Return A (order, order) and B (order,) for a unit time step, in float64."""
     i = torch.arange(order, dtype=torch.float64)
     scale = (2 * i + 1) / window

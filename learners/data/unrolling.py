@@ -58,6 +58,10 @@ class TrainingRollout:
             arrays[TARGET + VALID] = self._valid_start & arrays.get(TARGET + VALID, True)
         return arrays | self._constant
 
+    def detach(self) -> None:
+        """Keep later steps' gradients from reaching the earlier ones."""
+        self._frames = self._frames.detach()
+
     def latest_frame(self) -> Tensor:
         return self._frames[:, -self._channels :]
 

@@ -31,6 +31,7 @@ from workflow.recipes import by_channel
 from workflow.scores import vortex_score
 from workflow.transform_abilities import Unrolls, augments, supports
 from workflow.types import Array
+from workflow.windows.rollout import Memory
 
 log = logging.getLogger(__name__)
 
@@ -50,9 +51,23 @@ class Predictor:
         trust: Packages that it may import, as in `load_model`.
         threads: PyTorch threads.
         draws: Clouds that an inversion draws per sample.
+        recurrent: Take the state of the model's memory in place of its frames, if it has one.
+
+    Attributes:
+        memory: Computes that state, or None.
     """
 
-    def __init__(self, *, path: Path, trust: tuple[str, ...], threads: int, draws: int) -> None:
+    def __init__(
+        self,
+        *,
+        path: Path,
+        trust: tuple[str, ...],
+        threads: int,
+        draws: int,
+        recurrent: bool = False,
+    ) -> None:
+        self._recurrent = recurrent
+        self.memory: Memory | None = None
         self._path, self._threads, self._draws = path, threads, draws
         self._trust = trust
         self._blocks: Blocks | None = None
@@ -102,6 +117,8 @@ class Predictor:
         """Load other weights of the same model."""
         with _naming_the_flag(), deterministic_torch(self._threads):
             self._surrogate = surrogate.load(path, trust=self._trust)
+            if self._recurrent:
+                self._surrogate, self.memory = self._surrogate.recurrent()
         self.about, self.masks = self._surrogate.about, self._surrogate.masks
 
     def surrogate(self) -> surrogate.Surrogate:

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from learners.components.field_memory import RecurrentMemory
+from learners.inference.fill_values import without_fills
 from workflow.errors import DataError
 from workflow.types import Array
 from workflow.windows.rollout import Rollout
@@ -33,6 +35,7 @@ def roll_out(
     parameters: Mapping[str, Any],
     time_s: Any,
     channels: int | None = None,
+    memory: RecurrentMemory | None = None,
 ) -> Array:
     """Return the next `steps` frames; see `Surrogate.rollout`. The input must have `channels`."""
     history = input_frames(about)
@@ -50,7 +53,10 @@ def roll_out(
     grid = state.shape[2:]
     fields = [] if given is None else [_given_fields(given, shape, grid)]
     stages = _parameter_stages(about, window, parameters, time_s, shape)
-    rollout = Rollout(state, history)
+    if memory:
+        _check_state(state, history, len(memory.means))
+        state = without_fills(state, about)
+    rollout = Rollout(state, history, memory)
     outputs = []
     for step in range(steps):
         appended = [field[:, step] for field in fields]
@@ -68,14 +74,17 @@ def roll_out(
                 f"{window['records']}, and the given fields {window['given']}."
             )
         output = predict({n: a for n, a in arrays.items() if n in about["arrays"]})[TARGET]
-        if state.shape[1] != history * output.shape[1]:
-            raise DataError(
-                f"rollout: the state must have {history} x {output.shape[1]} channels, got "
-                f"{state.shape[1]}."
-            )
+        _check_state(state, history, output.shape[1])
         rollout.advance(output)
         outputs.append(output)
     return np.stack(outputs, axis=1)
+
+
+def _check_state(state: Array, history: int, channels: int) -> None:
+    if state.shape[1] != history * channels:
+        raise DataError(
+            f"rollout: the state must have {history} x {channels} channels, got {state.shape[1]}."
+        )
 
 
 def _given_fields(given: Array, shape: tuple[int, int], grid: tuple[int, ...]) -> Array:

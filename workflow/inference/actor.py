@@ -16,6 +16,7 @@ from workflow import plugins, stored
 from workflow.context_arrays import without_context
 from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
+from workflow.inference.memory_states import MemoryStates
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model
 from workflow.model_abilities import given_fields
@@ -24,6 +25,7 @@ from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.transform_abilities import species_of, taken_arrays
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
+from workflow.windows.steps import TARGET
 
 PREDICTOR = "learners.deploy.predictor:Predictor"  # loaded like a plug-in
 INVALID = "it has invalid cells or outliers, and the model was trained without any"
@@ -96,6 +98,7 @@ class _Forecast:
 @dataclass
 class _BoxState:
     chain: Sequence[Transform]
+    memories: MemoryStates
     outputs: OutputPeriod = field(default_factory=OutputPeriod)
     codec: ChangeCodec = field(default_factory=ChangeCodec)
     forecast: _Forecast | None = None
@@ -110,12 +113,16 @@ class InferenceActor:
 
     def __init__(self, **model: Any) -> None:
         keep_freed_memory()  # page faults for each prediction's tensors are expensive
-        self._predictor = plugins.load(PREDICTOR, "infer")(**model)
+        self._predictor = plugins.load(PREDICTOR, "infer")(**model, recurrent=True)
         about = self._predictor.about
-        self._chain = for_trained_model(self._predictor.chain(), about)
+        stages = self._predictor.chain()
+        if self._predictor.memory:  # its state replaces the earlier frames
+            stages = [replace(s, history=1) if chains.time_windows([s]) else s for s in stages]
+        self._chain = for_trained_model(stages, about)
         self._seed = int(about.get("seed", 0))
         if windows := chains.time_windows(self._chain):
             windows.growth = None  # a simulation that blows up is to be scored as an anomaly
+        self._stride = windows.stride if windows else 1
         self._boxes: dict[int, _BoxState] = {}
 
     def load(self, path: Path) -> None:
@@ -130,7 +137,9 @@ class InferenceActor:
         for message in messages:
             index = message.header.box.index
             if index not in self._boxes:
-                self._boxes[index] = _BoxState(copy.deepcopy(self._chain))
+                self._boxes[index] = _BoxState(
+                    copy.deepcopy(self._chain), MemoryStates(self._stride)
+                )
             state = self._boxes[index]
             frame = replace(message.header, arrays=state.codec.decode(message.changes))
             results.append(self._process(state, frame, skip_every))
@@ -145,6 +154,9 @@ class InferenceActor:
             windows = chains.time_windows(chain)
             if windows and windows.other_step:
                 raise DataError(windows.step_mismatch())
+        memory = self._predictor.memory
+        if memory and isinstance(made, Sample) and TARGET in made.arrays:
+            made = state.memories.with_state(made, memory, advance=True)
         if skip_every is None:
             return BoxResult()
         invalid = self._invalid(made, frame if isinstance(prepared, Dropped) else prepared)
@@ -156,7 +168,7 @@ class InferenceActor:
             result.reason = made.reason
         elif isinstance(made, Sample):
             result = self._score(state, made, skip_every)
-            result.state_bytes = _state_bytes(chain, made)
+            result.state_bytes = state.memories.size_bytes or _state_bytes(chain, made)
             if not result.has_output():
                 missing = chains.missing_records(state.chain, _records(frame))
                 result.reason = f"the source lacks {', '.join(missing)}"
@@ -220,6 +232,8 @@ class InferenceActor:
         )
         trial = copy.deepcopy(chain, {id(windows): windows.snapshot()})  # shares their frames
         made = chains.finish(trial, future, seed=self._seed)
+        if self._predictor.memory and isinstance(made, Sample):
+            made = state.memories.with_state(made, self._predictor.memory, advance=False)
         if isinstance(made, Dropped):
             return None
         return replace(made, arrays={n: a for n, a in made.arrays.items() if n != "target"})

@@ -7,7 +7,7 @@ shape (samples, channels, *grid), and an input begins with `history` frames of t
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
@@ -29,12 +29,27 @@ def masked_like(reference: Array, array: Array) -> Array:
     return np.where(invalid, np.nan, array) if invalid.any() else array
 
 
+class Memory(Protocol):
+    """Keeps a state of fixed size in place of a history. The state ends with the latest frame."""
+
+    @property
+    def frames(self) -> int:
+        """The history that a state needs before the model can use it."""
+
+    def start(self, history: Array) -> Array:
+        """Return the state after some frames."""
+
+    def advance(self, state: Array, frame: Array) -> Array:
+        """Return the state after another frame."""
+
+
 class Rollout:
     """The input frames of a model, as its outputs replace the true ones.
 
     Args:
         frames: The initial frames, oldest first, (samples, history x channels, *grid).
         history: Their number.
+        memory: If given, its state takes the place of the frames.
 
     Attributes:
         start: The newest initial frame. Its invalid cells stay invalid.
@@ -42,8 +57,9 @@ class Rollout:
         diverged: Whether any of them was not finite in a valid cell.
     """
 
-    def __init__(self, frames: Array, history: int) -> None:
-        self._frames = frames
+    def __init__(self, frames: Array, history: int, memory: Memory | None = None) -> None:
+        self._memory = memory
+        self._frames = memory.start(frames) if memory else frames
         self._channels = frames.shape[1] // history
         self.start = latest_frame(frames, history, self._channels)
         self.steps = 0
@@ -58,5 +74,8 @@ class Rollout:
         if not (np.isfinite(output) | np.isnan(self.start)).all():
             self.diverged = True
         newest = masked_like(self.start, output)
-        self._frames = np.concatenate([self._frames[:, self._channels :], newest], axis=1)
+        if self._memory:
+            self._frames = self._memory.advance(self._frames, newest)
+        else:
+            self._frames = np.concatenate([self._frames[:, self._channels :], newest], axis=1)
         self.steps += 1

@@ -77,7 +77,8 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
     if "input_frames" not in fields:
         return model
     window = plugins.load("transforms.fields:autoregressive_stage", "transforms.chain")(chain)
-    used = [name for name in ("noise", "predict_change", "pushforward") if fields.get(name)]
+    options = ("noise", "predict_change", "pushforward", "segment", "memory")
+    used = [name for name in options if fields.get(name)]
     if used and window is None:
         raise ConfigError(
             f"learners.model.{used[0]} needs the frames of transforms.fields:NextStep, and no "
@@ -85,6 +86,13 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
         )
     if fields.get("pushforward") and window.unroll < 2:
         raise ConfigError("learners.model.pushforward needs NextStep with an unroll of 2 or more.")
+    if fields.get("segment") and fields["segment"] > window.unroll:
+        raise ConfigError(f"learners.model.segment exceeds NextStep's unroll of {window.unroll}.")
+    if fields.get("memory") and fields["memory"] + 1 >= window.history:
+        raise ConfigError(
+            f"learners.model.memory of {fields['memory']} needs NextStep with a history of at "
+            f"least {fields['memory'] + 2}. A shorter one is better passed as it is."
+        )
     frames = window.history if window and (used or window.unrolls) else 0
     return dataclasses.replace(model, input_frames=frames)
 
@@ -100,7 +108,7 @@ def check_rollouts(
     takes_own_output = supports(model, TakesOwnOutput) and model.input_frames
     if not (unrolls or takes_own_output):
         return
-    what = "unroll, noise and predict_change"
+    what = "unroll, memory, noise and predict_change"
     history = normaliser.history if supports(normaliser, SharesScale) else 0
     if normaliser is not None and history != windows.history:
         raise ConfigError(
