@@ -26,6 +26,7 @@ from workflow.protocols import Transform
 from workflow.transform_abilities import DeclaresDraws, supports
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
+from workflow.windows.period import ANY_INTERVAL, INTERVAL
 from workflow.windows.steps import INPUT, TARGET, channel_range
 from workflow.windows.tracks import Output
 
@@ -118,7 +119,8 @@ class NextStep(_FieldStage):
         validation_unroll: Model steps in a validation sample; by default `unroll`.
         interval_s: Time between outputs, instead of or in addition to `period`.
         tolerance: Relative difference up to which times between outputs are equal. None pairs
-            outputs by their iteration numbers, whatever the time between them.
+            outputs by their iteration numbers, whatever the time between them. 1 pairs all
+            consecutive outputs.
     """
 
     records: tuple[str, ...]
@@ -142,7 +144,7 @@ class NextStep(_FieldStage):
                 "NextStep.history must be at least 1, or 0 with 'given' fields and one step, got "
                 f"{self.history}."
             )
-        if self.tolerance is not None and not 0 <= self.tolerance < 1:
+        if self.tolerance is not None and not 0 <= self.tolerance <= ANY_INTERVAL:
             raise ConfigError(f"NextStep.tolerance must be from 0 to 1, got {self.tolerance}.")
         if self.interval_s is not None and (self.tolerance is None or not self.interval_s > 0):
             raise ConfigError("NextStep.interval_s must be positive, and needs a tolerance.")
@@ -280,7 +282,8 @@ class Parameters(_FieldStage):
     """Give the simulation's parameters and time to the model, as a vector or constant channels.
 
     Attributes:
-        names: The parameters, in order. By default all of them, in alphabetical order.
+        names: The parameters, in order. By default all of them, in alphabetical order. After
+            `NextStep`, "interval_s" is the time from the previous frame to each target.
         time: Append the frame's time [s]. After `NextStep`, values are those of each target.
         name: Name of the output vector.
         append_to: Append one constant channel per value to this array, instead of making a vector.
@@ -310,7 +313,8 @@ class Parameters(_FieldStage):
         targets = frame.targets or Targets((frame.time_s,), (frame.parameters,), 0)
         if len(targets.times_s) == 1:  # a transform may have changed them since the window
             targets = targets._replace(times_s=(frame.time_s,), parameters=(frame.parameters,))
-        steps = list(map(self._values, targets.parameters, targets.times_s))  # each (values,)
+        known = _with_intervals(targets) if INTERVAL in (self.names or ()) else targets.parameters
+        steps = list(map(self._values, known, targets.times_s))  # each (values,)
         unrolled = len(steps) > 1
         if self.append_to is None:
             return _with(frame, {self.name: np.stack(steps) if unrolled else steps[0]})
@@ -364,6 +368,15 @@ class Parameters(_FieldStage):
                 "Parameters has no values. Have the simulation write parameters, or set time: true."
             )
         return _narrowed(values)
+
+
+def _with_intervals(targets: Targets) -> Sequence[Mapping[str, float]]:
+    """Return each target's parameters and interval. float32 removes the noise of subtraction."""
+    if np.isnan(targets.start_s):
+        return targets.parameters
+    intervals = np.diff([targets.start_s, *targets.times_s]).astype(np.float32).tolist()
+    pairs = zip(intervals, targets.parameters, strict=True)
+    return [{INTERVAL: interval, **parameters} for interval, parameters in pairs]
 
 
 def _with_constants(array: Array, first_given: int, steps: Sequence[Array]) -> Array:

@@ -107,6 +107,7 @@ class Unit:
         macro_weighted: Whether values describe a whole macro-particle.
         weighting_power: Power of `weighting` that scales a particle's value to the macro-particle.
         time_offset: Offset from the iteration's time, in time steps.
+        label: The unit as text, if a file without openPMD metadata states one, such as "degC".
     """
 
     si: float
@@ -114,6 +115,7 @@ class Unit:
     macro_weighted: bool = False
     weighting_power: float = 0.0
     time_offset: float = 0.0
+    label: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

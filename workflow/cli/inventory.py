@@ -54,6 +54,8 @@ def _records(units: Mapping[str, Unit]) -> Iterator[str]:
 
 
 def _unit(unit: Unit) -> str:
+    if unit.label:
+        return unit.label
     powers = zip(BASE_UNITS, unit.dimension, strict=False)
     words = [name if power == 1 else f"{name}^{power:g}" for name, power in powers if power]
     factor = [f"{unit.si:.6g}"] if unit.si != 1 or not words else []

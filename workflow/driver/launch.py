@@ -27,6 +27,7 @@ from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_data import RunData, load_run
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
+from workflow.state.source_facts import layout_overrides
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
@@ -104,7 +105,8 @@ def launch(
 ) -> tuple[Path, dict[str, Any]]:
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
     known = set(list_checkpoints(saved.home)) if saved else set()
-    built = load_plan(config, *overrides)
+    as_trained = layout_overrides(saved.facts) if saved else []
+    built = load_plan(config, *overrides, *as_trained)
     check_loggers(built.config)
     place = None if out is None else Path(out).expanduser()
     if saved is None:

@@ -9,6 +9,8 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from workflow import plugins
 from workflow.context_arrays import without_context
 from workflow.errors import DataError
@@ -30,7 +32,9 @@ from workflow.stored import fetched
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.utils.progress import Progress
 from workflow.windows import NO_WINDOW, Instant, TimeWindows
-from workflow.windows.steps import count_steps, single_step
+from workflow.windows.period import ANY_INTERVAL, INTERVAL
+from workflow.windows.rollout import latest_frame
+from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
 
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
 HORIZON = 30  # steps of a rollout
@@ -153,6 +157,8 @@ def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> boo
         if settings["time"] and windows.step.tolerance is None:
             return False
         names = settings["names"]
+        if INTERVAL in (names or ()):
+            return False
         used.update(source.parameters or ["unknown"] if names is None else names)
     return not used.intersection(source.varying) if source.components else not used
 
@@ -232,6 +238,12 @@ def _place(
 
 def _outputs_between(earlier: Sample, later: Sample, windows: TimeWindows) -> int:
     step = windows.step
+    if step.tolerance == ANY_INTERVAL and windows.history:  # times cannot show a missing output
+        end = fetched(single_step(earlier.arrays, windows.history))[TARGET]
+        inputs = fetched(single_step(later.arrays, windows.history, 0))[INPUT]
+        start = latest_frame(inputs[None], windows.history, len(end))[0]
+        outputs = count_steps(later.arrays, windows.history) * windows.stride
+        return outputs if np.array_equal(start, end, equal_nan=True) else 0
     timed = step.tolerance is not None and step.known and step.known.time_s
     if earlier.member and later.member and not timed:
         return later.member.step - earlier.member.step

@@ -23,7 +23,7 @@ from workflow.state.checkpoint import (
     read_metadata,
     read_newest_valid,
 )
-from workflow.state.source_facts import source_facts
+from workflow.state.source_facts import layout_overrides, source_facts
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.transform_abilities import augments, supports
 from workflow.types import Sample
@@ -130,7 +130,8 @@ def find_trained_run(path: Path) -> TrainedRun:
             f"{checkpoint}: the run's config.yaml is missing two folders above. Leave checkpoints "
             "in their run folder, or copy config.yaml with them."
         )
-    return TrainedRun(checkpoint=checkpoint, config=read_config(config))
+    as_trained = layout_overrides(read_metadata(checkpoint))
+    return TrainedRun(checkpoint=checkpoint, config=read_config(config, as_trained))
 
 
 def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:
@@ -140,7 +141,7 @@ def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:
         path=path, trust=tuple(trust), threads=threads, draws=1
     )
     about = predictor.about
-    layout = about.get("layout") and SourceLayout.model_validate(about["layout"])
+    layout = about.get("layout") and SourceLayout.from_stored(about["layout"])
     source = SourceConfig.model_construct(tiles=about.get("tiles") or {}, layout=layout or None)
     known: dict[str, Any] = {"name": path.stem, "seed": int(about.get("seed", 0)), "source": source}
     config = Config.model_construct(**known)

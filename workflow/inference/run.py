@@ -206,7 +206,7 @@ def _layout(about: Mapping[str, Any], chain: Sequence[Transform]) -> SourceLayou
     """Return the run's layout. Outputs without steps or times are taken to be one period apart."""
     if not about.get("layout"):
         return None
-    layout, windows = SourceLayout.model_validate(about["layout"]), chains.time_windows(chain)
+    layout, windows = SourceLayout.from_stored(about["layout"]), chains.time_windows(chain)
     period = about.get("period") or (windows and windows.period) or (1, 1.0)
     return layout.assuming(*period)
 

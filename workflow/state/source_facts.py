@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,12 @@ def source_facts(checkpoint: Path) -> dict[str, Any]:
     facts = read_metadata(checkpoint)
     kept, windows = facts["kept"], facts.get(WINDOWS) or _from_resume_state(checkpoint)
     return {"tiles": kept.get("source.tiles"), "layout": kept.get("source.layout"), **windows}
+
+
+def layout_overrides(facts: Mapping[str, Any]) -> list[str]:
+    """Return the overrides that read a source as a checkpoint of an earlier release did."""
+    layout = facts["kept"].get("source.layout")
+    return ["source.layout.ascending=false"] if layout and "ascending" not in layout else []
 
 
 def _from_resume_state(checkpoint: Path) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from workflow.types import Frame
+from workflow.windows.units import same_unit
 
 BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
 MAX_FILL_VALUES = 8
@@ -18,7 +19,7 @@ class SourceDescription:
     """The fields and parameters of a source. `vars` gives JSON values.
 
     Attributes:
-        components: The SI unit of each mesh component that is read; "" if it has none.
+        components: The unit of each mesh component that is read; "" if it has none.
         spacing_m: Cell size by axis, if it is known.
         parameters: Names of the simulation's parameters.
         varying: The parameters and given fields that change during a simulation.
@@ -38,7 +39,7 @@ class SourceDescription:
         summaries = frame.summaries
         new: dict[str, Any] = {}
         if added := [path for path in summaries if path not in self.components]:
-            units = {path: unit_text(summaries[path].dimension) for path in added}
+            units = {path: _unit_of(frame, path) for path in added}
             new["components"] = {**self.components, **units}
         if not self.spacing_m and (spacing := _spacing(frame)):
             new["spacing_m"] = spacing
@@ -62,19 +63,19 @@ class SourceDescription:
                 found = _components_of(record, frame.summaries)
                 if known and known != found:
                     return f"'{record}' has the components {found}, but the model uses {known}"
-        for path, summary in frame.summaries.items():
-            unit = unit_text(summary.dimension)
+        for path in frame.summaries:
+            unit = _unit_of(frame, path)
             wanted = self.components.get(path)
-            if unit and wanted and unit != wanted:
+            if unit and wanted and not same_unit(unit, wanted):
                 return f"'{path}' has the unit {unit}, but the model uses {wanted}"
         return ""
 
     def differences(self, frame: Frame) -> Iterator[tuple[str, str]]:
         """Yield a topic and a sentence for each difference that may be intended."""
-        for path, summary in frame.summaries.items():
-            unit = unit_text(summary.dimension)
+        for path in frame.summaries:
+            unit = _unit_of(frame, path)
             wanted = self.components.get(path, unit)
-            if wanted != unit:
+            if bool(wanted) != bool(unit):
                 yield (
                     f"unit {path}",
                     f"'{path}' has the unit {unit or 'none'}, but the model uses "
@@ -98,6 +99,11 @@ def unit_text(dimension: tuple[float, ...]) -> str:
     """Return powers of the SI base units as text, such as "m s^-1"."""
     powers = zip(BASE_UNITS, dimension, strict=False)
     return " ".join(unit if n == 1 else f"{unit}^{n:g}" for unit, n in powers if n)
+
+
+def _unit_of(frame: Frame, path: str) -> str:
+    label = frame.units[path].label if path in frame.units else ""
+    return label or unit_text(frame.summaries[path].dimension)
 
 
 def _components_of(record: str, paths: Mapping[str, Any]) -> list[str]:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 log = logging.getLogger(__name__)
 
 TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times only roughly
+ANY_INTERVAL = 1.0  # the tolerance within which all positive times are equal
+INTERVAL = "interval_s"  # the parameter that holds the time from one frame to the next
 
 
 class Instant(NamedTuple):
@@ -93,6 +95,8 @@ class ModelStep:
             return False
         if self.tolerance is None or not (interval.time_s or other.time_s):
             return interval.iteration == other.iteration
+        if self.tolerance == ANY_INTERVAL:
+            return interval.time_s > 0 and other.time_s > 0
         return math.isclose(interval.time_s, other.time_s, rel_tol=self.tolerance)
 
     def matches(self, interval: Instant) -> bool:
@@ -133,7 +137,9 @@ class ModelStep:
         one_step = interval.iteration == 1 and (
             not interval.time_s or self.same(interval, Instant(1, dt_s))
         )
-        return self.assuming(interval) if self.period or self.interval_s or one_step else self
+        takes_any = self.tolerance == ANY_INTERVAL and interval.time_s > 0
+        asked = self.period or self.interval_s or takes_any
+        return self.assuming(interval) if asked or one_step else self
 
     def assuming(self, interval: Instant) -> ModelStep:
         """Return the estimate that uses an interval until another one repeats."""

@@ -72,7 +72,7 @@ FREE = (  # keys of `replay` that may change
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"
 # Field values that select the behaviour of checkpoints written before the field existed.
-FORMER = (("by", "uniform"), ("outlier", None), ("float64", True))
+FORMER = (("by", "uniform"), ("outlier", None), ("float64", True), ("ascending", False))
 FLOOR = "transforms.normaliser.floor"
 
 
@@ -255,11 +255,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
-        **(
-            {"source.layout": layout.model_dump(mode="json", exclude_defaults=True)}
-            if layout
-            else {}
-        ),
+        **({"source.layout": layout.to_stored()} if layout else {}),
         "transforms.chain": [
             describe_plugin(stage)
             for stage in plan.chain

@@ -6,10 +6,11 @@ from itertools import islice
 from pathlib import Path
 
 from workflow.errors import ConfigError
+from workflow.streams.files.names import glob_files, is_glob
 from workflow.streams.files.series import PATTERN, SEARCH_DEPTH, engine_of_content
 
 RECIPE = (
-    "To train on it as it is, read it in a Python generator; see the ten-line recipe under "
+    "To train on it as it is, read it in a Python generator; see the recipe under "
     '"Other formats" in docs/layouts.md.'
 )
 VTK = ("vtk", "vtu", "vti", "vtr", "vts", "vtp", "vtm", "pvd", "pvtu", "pvti", "pvtr", "pvts")
@@ -50,6 +51,9 @@ def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
     if PATTERN.search(path.name):
         matches = path.parent.glob(PATTERN.sub("[0-9]*", path.name))
         path = next(iter(matches), path)
+    elif is_glob(path):
+        files = glob_files(path)
+        path = next(filter(engine_of_content, files), files[0] if files else path)
     try:
         found = _formats(path, SEARCH_DEPTH)
     except OSError:

@@ -14,9 +14,11 @@ import functools
 import itertools
 import logging
 import math
+import os
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
@@ -25,8 +27,10 @@ from workflow.streams.files.series import (
     HDF5_SIGNATURE,
     PATTERN,
     ZARR_FILES,
+    is_series,
     numbered_files,
     resolve_source,
+    similar_files,
 )
 from workflow.streams.openpmd.step import StreamWarnings
 
@@ -45,6 +49,8 @@ class FileQueue:
         engine: The engine of the files.
         idle_s: Follow the series until it is unchanged for this long. None never waits.
         clock: Returns monotonic time in seconds.
+        arrange: Given the pattern and the unread files, returns those that it can place, in order.
+            The others are tried again when they change, and are returned last.
 
     Attributes:
         path: The file or pattern.
@@ -60,7 +66,11 @@ class FileQueue:
         *,
         idle_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
+        arrange: Callable[[Path, Sequence[Path]], list[Path]] | None = None,
     ) -> None:
+        self._arrange = arrange
+        self._unplaced: dict[Path, tuple[int, Fingerprint]] = {}
+        self._newest_chunk_ns = 0
         self.path, self._engine, self._idle_s, self._clock = path, engine, idle_s, clock
         self._waiting: deque[tuple[int, Path]] = deque()
         self._taken: dict[Path, Fingerprint] = {}
@@ -71,7 +81,7 @@ class FileQueue:
 
     @property
     def is_series(self) -> bool:
-        return bool(PATTERN.search(self.path.name))
+        return is_series(self.path)
 
     def wait_for_first(self, name: str, deadline_s: float) -> None:
         """Block until a file exists, or raise StreamTimeout."""
@@ -93,7 +103,21 @@ class FileQueue:
         if len(self._waiting) < 2:
             files = _files(self.path).items()
             self._waiting = deque((n, file) for n, file in files if file not in self._taken)
-        return bool(self._waiting)
+            if self._arrange is not None and self.is_series:
+                self._reorder(self._arrange(self.path, [file for _, file in self._waiting]))
+        return bool(self._waiting or self._unplaced)
+
+    def _reorder(self, placed: Sequence[Path]) -> None:
+        numbers = {file: number for number, file in self._waiting}
+        self._waiting = deque((numbers.pop(file), file) for file in placed)
+        unplaced = {file: (number, fingerprint(file)) for file, number in numbers.items()}
+        if unplaced.items() - self._unplaced.items():
+            self._changed_at = self._clock()
+        self._unplaced = unplaced
+
+    def unmatched(self) -> list[Path]:
+        """Return the files that look like a part of the series, but that its pattern leaves out."""
+        return similar_files(self.path, list(_files(self.path).values())) if self.is_series else []
 
     def next(self) -> Path | None:
         """Return the next file, or None if there is none yet or the series is `over`.
@@ -103,27 +127,45 @@ class FileQueue:
         now = self._clock()
         if self.over or now < self._scan_at:
             return None
-        if self.has_more():
+        if self.has_more() and self._waiting:
             number, file = self._waiting[0]
             marks = fingerprint(file)
             if self._watched != (file, marks):
                 self._watched, self._changed_at = (file, marks), now
+            if self._engine == "zarr" and self._idle_s is not None and self._is_idle(now):
+                self._note_chunks(file, marks, now)
             if self._is_idle(now) or self._is_ready(number, file):
                 self._waiting.popleft()
                 self._taken[file], self.number = fingerprint(file), number
                 return file
+        elif self._unplaced and self._is_idle(now):
+            file = next(iter(self._unplaced))
+            self.number, self._taken[file] = self._unplaced.pop(file)
+            return file
         elif self._is_idle(now) or not self.is_series:
             self.over = True
             self._warn_of_changes()
         self._scan_at = now + SCAN_S
         return None
 
+    def _note_chunks(self, store: Path, marks: Fingerprint, now: float) -> None:
+        """Postpone the timeout if any chunk was written. That is too slow for every scan."""
+        known_ns = max([self._newest_chunk_ns, *(written_ns for _, written_ns in marks)])
+        newest_ns = known_ns
+        for folder, _, names in os.walk(store):
+            for name in names:
+                with suppress(OSError):  # a writer's temporary file
+                    newest_ns = max(newest_ns, Path(folder, name).stat().st_mtime_ns)
+        self._newest_chunk_ns = newest_ns
+        self._changed_at = min(now, self._changed_at + (newest_ns - known_ns) / 1e9)
+
     def _is_idle(self, now: float) -> bool:
         return self._idle_s is None or now - self._changed_at >= self._idle_s
 
     def _is_ready(self, number: int, file: Path) -> bool:
         has_successor = len(self._waiting) > 1
-        passed = number < self.writer_at
+        is_count = self.is_series and not PATTERN.search(self.path.name)
+        passed = self.writer_at == math.inf if is_count else number < self.writer_at
         if passed and has_successor and is_closed(self._waiting[1][1]):
             return True  # if it is damaged, it must not hold up the later files
         if self._engine != "bp5":
@@ -159,7 +201,7 @@ def last_written_ns(path: Path, engine: str) -> int:
 
 
 def _files(path: Path) -> dict[int, Path]:
-    if PATTERN.search(path.name):
+    if is_series(path):
         return numbered_files(path)
     parts = ("md.idx", "md.0", *ZARR_FILES)
     return {0: path} if path.is_file() or any((path / n).exists() for n in parts) else {}
@@ -180,7 +222,7 @@ def _zarr_parts(folder: Path) -> list[Path]:
     """Return the metadata and the folders of a Zarr store, without listing its chunks."""
     own = [folder / name for name in ZARR_FILES if (folder / name).is_file()]
     if not own or (folder / ".zarray").exists() or (folder / "c").exists():
-        return own and [folder, *own]
+        return own and [folder, *own, *folder.glob("c")]
     return [*own, *(part for inner in sorted(folder.iterdir()) for part in _zarr_parts(inner))]
 
 
@@ -240,13 +282,12 @@ def unfinished_reason(path: Path, engine: str, *, since: float = math.inf) -> st
         files = list(_files(path).values())
     except ConfigError:
         return ""  # the reader reports it
-    is_series = bool(PATTERN.search(path.name))
-    if engine in ("sst", "zarr") or not files or (files[0].is_dir() and not is_series):
+    if engine in ("sst", "zarr") or not files or (files[0].is_dir() and not is_series(path)):
         return ""  # these mark their own end
     if not is_closed(files[-1]):
         return f"{files[-1].name} is not closed"
     times = sorted(max((t for _, t in fingerprint(f)), default=0) / 1e9 for f in files[-4:])
-    usual = FIRST_FILE_S if is_series else 0.0
+    usual = FIRST_FILE_S if is_series(path) else 0.0
     due_s = max((3 * (b - a) for a, b in itertools.pairwise(times)), default=usual)
     age_s = max(0.0, time.time() - times[-1])
     if times[-1] > since or age_s < max(due_s, RECENT_S):

@@ -1,16 +1,25 @@
 """Find the files and the engine of a source without opening it.
 
-A source is a file, a pattern with %T, a `.pmd` file that holds either name, or a folder with
-exactly one series in it.
+A source is a file, a pattern with %T, a glob, a `.pmd` file that holds such a name, or a folder
+with exactly one series in it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
+from workflow.streams.files.names import (
+    DATE,
+    family_glob,
+    glob_files,
+    is_glob,
+    name_prefix,
+    names_give_order,
+)
 
 ENDINGS = {
     "bp5": r"\.bp[45]?",
@@ -23,6 +32,7 @@ ENDINGS = {
     "npy": r"\.npy",
 }
 PATTERN = re.compile(r"%0?\d*T")
+FRACTION = re.compile(r"((?<![A-Za-z\d])\d+|(?<!\d)0)\.%T")  # %T as the decimals of a time
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SIGNATURES = {HDF5_SIGNATURE: "hdf5", b"\x93NUMPY": "npy"}
 SIGNATURES |= dict.fromkeys((b"CDF\x01", b"CDF\x02", b"CDF\x05"), "netcdf")
@@ -48,12 +58,18 @@ def resolve_source(path: Path, engine: str | None = None) -> Path:
         found = [candidate for candidate in found if not _is_bare_arrays(candidate)] or found
     else:
         found = _series_in(path, engine, SEARCH_DEPTH) or _series_by_content(path, engine)
+        found = _as_globs(found)
     if len(found) > 1:
         names = ", ".join(str(candidate.relative_to(path.parent)) for candidate in found[:8])
         raise ConfigError(
             f"{path} is ambiguous: it matches {len(found)} series ({names}). Give the path of one."
         )
     return found[0] if found else path
+
+
+def is_series(path: Path) -> bool:
+    """Return whether a resolved source is a pattern with %T or a glob."""
+    return bool(PATTERN.search(path.name)) or is_glob(path)
 
 
 def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
@@ -64,9 +80,9 @@ def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
         DataError: No file matches the pattern.
     """
     path = resolve_source(path, engine)
-    if not PATTERN.search(path.name):
+    if not is_series(path):
         return None
-    if not path.parent.is_dir():
+    if not path.parent.is_dir() and not is_glob(path):
         raise ConfigError(f"{path}: the folder {path.parent} does not exist. Check the path.")
     if not (files := numbered_files(path)):
         raise DataError(f"{path}: no files in {path.parent} match this pattern.")
@@ -74,7 +90,13 @@ def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
 
 
 def numbered_files(pattern: Path) -> dict[int, Path]:
-    """Return a pattern's files by iteration, in order. Raise ConfigError if two share a number."""
+    """Return a pattern's files by iteration, in order. Those of a glob are counted.
+
+    Raises:
+        ConfigError: Two files share a number.
+    """
+    if not PATTERN.search(pattern.name):
+        return dict(enumerate(_glob_outputs(pattern)))
     files: dict[int, Path] = {}
     for file, number in _matches(pattern).items():
         if number in files:
@@ -89,7 +111,7 @@ def numbered_files(pattern: Path) -> dict[int, Path]:
 def series_exists(path: Path, engine: str = "bp5") -> bool:
     """Return whether the file, or at least one file of the series, exists."""
     if not PATTERN.search(path.name):
-        return path.exists()
+        return path.exists() or (is_glob(path) and bool(_glob_outputs(path)))
     return bool(_matches(path, f"(?:{ENDINGS[engine]})?"))
 
 
@@ -115,9 +137,67 @@ def detect_engine(path: Path, otherwise: str = "bp5") -> str:
     """Infer the engine from a path's contents or name. See `resolve_source` for errors."""
     path = resolve_source(path)
     engine = engine_of_content(path) or _engine_of_name(path)
-    if engine is None and PATTERN.search(path.name):
-        engine = next(map(engine_of_content, _matches(path)), None)
+    if engine is None and is_series(path):
+        engine = next(filter(None, map(engine_of_content, _files_of(path))), None)
     return engine or ("bp5" if path.is_dir() else otherwise)
+
+
+def similar_files(pattern: Path, files: Sequence[Path]) -> list[Path]:
+    """Return other output that is named like the `files` of a pattern, and lies beside them."""
+    prefixes = tuple({name_prefix(file) for file in files})
+    others = sorted(set(_entries(pattern.parent)) - set(files))
+    alike = (f for f in others if f.name.startswith(prefixes) and not f.name.startswith("."))
+    return [f for f in alike if files[0].suffix in f.suffixes or engine_of_content(f)]
+
+
+def _files_of(source: Path) -> list[Path]:
+    if PATTERN.search(source.name):
+        return list(_matches(source))
+    return _glob_outputs(source) if is_glob(source) else [source]
+
+
+def _glob_outputs(pattern: Path) -> list[Path]:
+    """Return a glob's matches, without the logs and partial copies that an open end matches."""
+    files = glob_files(pattern)
+    if _engine_of_name(pattern):
+        return files
+    return [f for f in files if f.suffix not in (".tmp", ".part") and engine_of_content(f)]
+
+
+def _as_globs(found: list[Path]) -> list[Path]:
+    """Join the array files of a folder that no single %T can name. Their data will order them."""
+    if not found:
+        return found
+    files = [file for source in found for file in _files_of(source)]
+    is_dated = any(DATE.search(file.name) for file in files[:1]) and is_series(found[0])
+    if len(found) == 1 and not is_dated and not FRACTION.search(found[0].name):
+        return found
+    families: dict[Path, list[Path]] = {}
+    for file in files:
+        families.setdefault(family_glob(file), []).append(file)
+    written = (next(filter(engine_of_content, own), None) for own in families.values())
+    examples = [file for file in written if file is not None]
+    if not examples or not all(map(_is_plain, examples)):
+        return found
+    globs = list(families)
+    if engine_of_content(examples[0]) == "bp5":  # without a layout, only their names order them
+        return globs if len(globs) == 1 and names_give_order(files) else found
+    if len({(glob.parent, glob.suffix) for glob in globs}) == 1 and _engine_of_name(globs[0]):
+        return [globs[0].with_name(f"*{globs[0].suffix}")]
+    return globs
+
+
+def _is_plain(file: Path) -> bool:
+    """Return whether a file has arrays for a layout, as far as its first bytes show."""
+    engine = engine_of_content(file)
+    if engine == "zarr":
+        root = file / "zarr.json"
+        return not (root.exists() and b"billow_archive" in root.read_bytes())
+    if engine in ("hdf5", "bp5"):
+        metadata = file / "md.0" if file.is_dir() else file
+        with suppress(OSError), metadata.open("rb") as opened:
+            return b"basePath" not in opened.read(2**20)
+    return engine in ("netcdf", "npy")
 
 
 def _engine_of_name(path: Path) -> str | None:
@@ -202,12 +282,15 @@ def _series_in(folder: Path, engine: str | None, depth: int) -> list[Path]:
 
 
 def _series_by_content(folder: Path, engine: str | None) -> list[Path]:
-    """Return the numbered HDF5 or NetCDF files in a folder, whatever their names end in."""
+    """Return the HDF5 or NetCDF series in a folder, or else such files, of any extension."""
     if not folder.is_dir() or folder.suffix == ".zarr" or engine_of_content(folder):
         return []
     wanted = [candidate for candidate in ("hdf5", "netcdf") if engine in (candidate, None)]
     families = _families(file for file in _entries(folder) if not file.name.startswith("."))
-    series = (files for files in families if files[1:] and engine_of_content(files[0]) in wanted)
+    readable = [
+        files for files in families if any(engine_of_content(f) in wanted for f in files[:3])
+    ]
+    series = [files for files in readable if files[1:]] or readable
     return [candidate for files in series for candidate in _patterns(files)]
 
 

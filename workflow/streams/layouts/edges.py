@@ -23,6 +23,8 @@ SIDES = {
     "wedge": [*_ring(0, 1, 2), *_ring(3, 4, 5), (0, 3), (1, 4), (2, 5)],
     "hexahedron": [*_ring(0, 1, 2, 3), *_ring(4, 5, 6, 7), (0, 4), (1, 5), (2, 6), (3, 7)],
 }
+POLYGON = "polygon"  # any number of nodes in a ring
+SHARED_NODES = {"line": 1, "triangle": 2, "quadrilateral": 2, POLYGON: 2}  # 3 for solids
 VTK_NUMBERS = {  # linear, quadratic and Lagrange cells
     "line": (3, 21, 68),
     "triangle": (5, 22, 69),
@@ -55,8 +57,12 @@ def without_counts(cells: Array, shape: str) -> Array:
 def edges_of(cells: Array, shape: str) -> Array:
     """Return the sorted edges (2, edges) of cells (cells, nodes), each in both directions.
 
-    In a cell of higher order, all nodes are connected to each other.
+    In a cell of higher order, all nodes are connected to each other. Polygons are padded with -1.
     """
+    if shape == POLYGON:
+        closed = np.where(cells < 0, cells[:, :1], cells)
+        sides = np.stack([closed, np.roll(closed, -1, axis=1)], axis=-1)
+        return edges_of(sides.reshape(-1, 2), "line")
     pairs, corners = SIDES[shape], int(np.max(SIDES[shape])) + 1
     if cells.shape[1] < corners:
         raise DataError(f"A {shape} has {corners} nodes, but the cells have {cells.shape[1]}.")
@@ -66,3 +72,15 @@ def edges_of(cells: Array, shape: str) -> Array:
     nodes = int(cells.max(initial=0)) + 1
     edges = np.stack(np.divmod(np.unique(np.concatenate([a * nodes + b, b * nodes + a])), nodes))
     return edges[:, edges[0] != edges[1]]
+
+
+def neighbours_of(cells: Array, shape: str) -> Array:
+    """Return the sorted pairs (2, pairs) of cells that share a side, each in both directions."""
+    from scipy import sparse  # only meshes with values on cells need it
+
+    rows, columns = np.nonzero(cells >= 0)
+    has_node = sparse.csr_array((np.ones(len(rows), np.int32), (rows, cells[rows, columns])))
+    has_node.data[:] = 1  # some codes pad a cell by repeating a node
+    shared = (has_node @ has_node.T).tocoo()
+    pairs = np.stack([shared.row, shared.col], axis=1)
+    return edges_of(pairs[shared.data >= SHARED_NODES.get(shape, 3)], "line")

@@ -9,8 +9,9 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.layouts.outputs import Output
+from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
-from workflow.streams.openpmd.schema import AXES
+from workflow.streams.openpmd.schema import AXES, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
 from workflow.types import DIMENSIONLESS, Array
 
@@ -20,6 +21,8 @@ NO_DIMENSION = np.array(DIMENSIONLESS)
 
 class Fields:
     """A field that lacks an axis of the grid, or has one cell along it, is repeated along it.
+
+    An axis whose coordinates decrease is reversed.
 
     Attributes:
         components: The field and component index of each path, such as "T" or "velocity/0".
@@ -39,6 +42,7 @@ class Fields:
             key: tuple(self._grid[a] if _repeats(view, a) else view.lengths[a] for a in self._axes)
             for key, view in self.views.items()
         }
+        self._reversed = [a for a in self._axes if self._is_reversed(a)]
         self.components: dict[str, tuple[str, int]] = {}
         for key, view in self.views.items():
             width = len(str(len(view.components) - 1))  # so that the names sort in order
@@ -71,12 +75,44 @@ class Fields:
         return {
             **{f"{key}/{name}": value for key in self.views for name, value in shared.items()},
             **{f"{path}/{name}": value for path in self.components for name, value in own.items()},
+            **{f"{key}/{UNIT_LABEL}": view.unit for key, view in self.views.items() if view.unit},
         }
+
+    def _coordinates(self, name: str | None) -> Array | None:
+        if not name or (stored := self._output.small(name)) is None:
+            return None
+        return self._output.decoded(name, stored)
+
+    def _is_reversed(self, axis: Any) -> bool:
+        """Return whether to reverse an axis. Warn if it decreases, but the layout keeps it."""
+        layout = self._output.layout
+        declared = layout.coordinates.get(axis)
+        scales = (
+            scale
+            for view in self.views.values()
+            for own, scale in zip(view.spec.axes, view.info.scales, strict=False)
+            if own == axis
+        )
+        name = declared or next(scales, "")
+        values = self._coordinates(name)
+        if values is None or not decreases(values):
+            return False
+        if declared and layout.ascending:
+            return True
+        cause = "ascending is false" if declared else f"coordinates.{axis} does not name it"
+        warn_once(name, f"it decreases, but is not reversed, because source.layout.{cause}")
+        return False
+
+    def _mirrored(self, key: str, span: Span) -> Span:
+        """Convert a selection of a field between the stored order of cells and that of frames."""
+        parts = zip(self._axes, self.shapes[key], *span, strict=True)
+        start = (size - at - n if axis in self._reversed else at for axis, size, at, n in parts)
+        return tuple(start), span[1]
 
     def _cells(self, axis: Any) -> tuple[float, float]:
         """Return the origin and cell size along an axis; unit cells unless they are uniform."""
         name = self._output.layout.coordinates.get(axis)
-        if name is None or (values := self._output.small(name)) is None:
+        if (values := self._coordinates(name)) is None:
             return 0.0, 1.0
         if values.size not in values.shape or abs(values.size - self._grid[axis]) > 1:
             raise DataError(
@@ -97,7 +133,7 @@ class Fields:
             return [((0,) * len(shape), shape)]
         order = [view.spec.axes.index(axis) for axis in self._axes]
         spans = ((tuple(s[i] for i in order), tuple(n[i] for i in order)) for s, n in blocks)
-        return list(dict.fromkeys(spans))
+        return [self._mirrored(key, span) for span in dict.fromkeys(spans)]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         """Read selections of components, with one request for all components of a region."""
@@ -106,9 +142,9 @@ class Fields:
             key, component = self.components[path]
             regions.setdefault((key, (tuple(start), tuple(count))), []).append(component)
         requests = []
-        for (key, (start, count)), components in regions.items():
+        for (key, span), components in regions.items():
             view = self.views[key]
-            parts = zip(self._axes, start, count, strict=True)
+            parts = zip(self._axes, *self._mirrored(key, span), strict=True)
             where = {axis: (at, n) for axis, at, n in parts if not _repeats(view, axis)}
             requests.append((view.name, view.request(self._output.where | where, components)))
         found = {}
@@ -116,6 +152,9 @@ class Fields:
         for ((key, span), components), array in zip(regions.items(), read, strict=True):
             view = self.views[key]
             split = view.split(view.decoded(array), self._axes, components)
+            if self._reversed:
+                axes = [self._axes.index(axis) for axis in self._reversed]
+                split = [np.flip(part, axes).copy() for part in split]
             for component, part in zip(components, split, strict=True):
                 repeated = part if part.shape == span[1] else np.broadcast_to(part, span[1]).copy()
                 found[(key, component), span] = repeated
@@ -124,6 +163,12 @@ class Fields:
 
 def _repeats(view: ArrayView, axis: str) -> bool:
     return view.lengths.get(axis, 1) == 1
+
+
+def decreases(values: Array) -> bool:
+    """Return whether each value of a vector is below the one before it."""
+    flat = values.ravel().real
+    return flat.size > 1 and bool((flat[1:] < flat[:-1]).all())
 
 
 def uniform_spacing(values: Array) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 from contextlib import closing, suppress
+from itertools import filterfalse, islice
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
@@ -12,11 +13,12 @@ from workflow.streams.files.series import engine_of_content
 from workflow.streams.layouts.store import FileStore
 from workflow.utils.install import install_command
 
+MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")
 
 
-def open_store(path: Path) -> FileStore:
-    """Open an HDF5, NetCDF, Zarr or .npy file.
+def open_store(path: Path, *, growing: bool = False) -> FileStore:
+    """Open an HDF5, NetCDF, Zarr or .npy file, which may be `growing` while it is read.
 
     Raises:
         ConfigError: The library for its format is not installed.
@@ -38,7 +40,7 @@ def open_store(path: Path) -> FileStore:
             return NetcdfStore(path)
         from workflow.streams.layouts.hdf5_store import Hdf5Store
 
-        return Hdf5Store(path)
+        return Hdf5Store(path, growing=growing)
     except ImportError as e:
         raise ConfigError(
             f"{path} requires the package {e.name}. Run: {install_command('arrays')}"
@@ -47,12 +49,18 @@ def open_store(path: Path) -> FileStore:
         raise DataError(f"{path} cannot be read: {e}. Check that it is complete.") from e
 
 
+def is_blank(path: Path) -> bool:
+    """Return whether a file has no bytes."""
+    return path.is_file() and not path.stat().st_size
+
+
 def is_openpmd(path: Path, engine: str) -> bool | None:
     """Return whether files are openPMD or an archive; None if they are absent or unreadable."""
     if engine in ("netcdf", "npy", "json"):
         return engine == "json"
     answers = set()
-    for file in existing_files(path, engine)[:2]:  # the first may be a stray file
+    files = filterfalse(is_blank, existing_files(path, engine))
+    for file in islice(files, 2):  # the first may be a stray file
         with suppress(ConfigError, DataError, OSError, ValueError):
             answers.add(_is_openpmd(file, engine))
         if True in answers:

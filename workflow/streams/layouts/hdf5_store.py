@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -11,25 +12,32 @@ from typing import Any
 import h5py
 import numpy as np
 
-from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute, netcdf_fill
+from workflow.streams.files.queue import fingerprint
+from workflow.streams.layouts.hdf5_gaps import Gaps, open_hdf5
+from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
 from workflow.types import Array
 
 OPEN_DATASETS = 64  # each has a chunk cache
+RETRIES, RETRY_S = 100, 0.1  # of a read that meets a writer between two flushes
 BARE_DIMENSION = "This is a netCDF dimension but not a netCDF variable"
 INTERNAL = ("DIMENSION_", "REFERENCE_LIST", "CLASS", "NAME", "_Netcdf4", "_NCProperties", "_nc3")
 
 
 class Hdf5Store(FileStore):
-    """The datasets of a file. Each member of a compound type is an array "dataset/member"."""
+    """The datasets of a file. Each member of a compound type is an array "dataset/member".
 
-    def __init__(self, path: Path) -> None:
+    Args:
+        growing: A writer may change the file. HDF5 then promises an open reader nothing, since
+            compressed chunks move, so the file is reopened after each change.
+    """
+
+    def __init__(self, path: Path, *, growing: bool = False) -> None:
         super().__init__()
-        try:  # a lock would make a simulation fail when it reopens the file
-            self._file = h5py.File(path, "r", locking=False)
-        except OSError as e:
-            if "already open for write" not in str(e):
-                raise
-            self._file = h5py.File(path, "r", locking=False, swmr=True)
+        self._path = path
+        self._growing = growing
+        self._fingerprint = fingerprint(path) if growing else ()
+        self._file = open_hdf5(path)
+        self._gaps: dict[str, Gaps] = {}  # of the open datasets
         self._open: dict[str, Any] = {}
         self._flat: dict[str, tuple[int, tuple[int, ...], np.dtype[Any]]] = {}  # without chunks
         self._nested: dict[
@@ -50,7 +58,9 @@ class Hdf5Store(FileStore):
     def _node(self, name: str) -> Any:
         if name not in self._open:
             if len(self._open) >= OPEN_DATASETS:
-                del self._open[next(iter(self._open))]
+                oldest = next(iter(self._open))
+                del self._open[oldest]
+                self._gaps.pop(oldest, None)
             try:
                 self._open[name] = self._file[name or "/"]
             except (KeyError, OSError, RuntimeError):  # also a broken link
@@ -82,6 +92,7 @@ class Hdf5Store(FileStore):
             scales=scales,
             unlimited=tuple(size is None for size in node.maxshape),
             chunks=node.chunks if node.id.get_create_plist().get_nfilters() else (),
+            fill=_chosen_fill(node),
         )
 
     def attributes_of(self, owner: str) -> dict[str, Any]:
@@ -90,20 +101,48 @@ class Hdf5Store(FileStore):
             with suppress(OSError, TypeError, ValueError):  # a type that h5py lacks
                 if not key.startswith(INTERNAL):
                     found[key] = as_attribute(node.attrs[key])
-        fill = netcdf_fill(node.dtype, found) if isinstance(node, h5py.Dataset) else None
-        if fill is not None and node.fillvalue == fill:
-            found["_FillValue"] = as_attribute(fill)
+        fill = _chosen_fill(node) if isinstance(node, h5py.Dataset) else None
+        if fill and node.dtype.itemsize > 1 and "_Unsigned" not in found:  # zero is also data
+            found.setdefault("_FillValue", as_attribute(fill))
         return {key: value for key, value in found.items() if value is not None}
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
+        for _ in range(RETRIES if self._growing else 0):
+            try:
+                if (now := fingerprint(self._path)) != self._fingerprint:
+                    self.close()
+                    self._file = open_hdf5(self._path)
+                    self._fingerprint = now
+                return self._read_once(name, where)
+            except (OSError, RuntimeError):
+                self._fingerprint = ()
+                time.sleep(RETRY_S)
+        self._growing = False  # the fault is no matter of timing
+        return self._read_once(name, where)
+
+    def _read_once(self, name: str, where: tuple[slice, ...]) -> Array:
         if name in self._flat and (found := self._read_flat(name, where)) is not None:
             return found
-        if name not in self._nested:
-            return np.asarray(self._node(name)[where])
-        owner, member = self._nested[name]
-        node = self._node(owner)
-        rows = (node.fields(member) if member else node)[where[: node.ndim]]
-        return np.asarray(rows[(..., *where[node.ndim :])])
+        owner, member = self._nested.get(name, (name, ""))
+        if (node := self._node(owner)) is None:
+            raise OSError("it is no longer in the file")
+        if owner not in self._gaps:
+            self._gaps[owner] = Gaps(node)
+        if name in self._nested:
+            rows = (node.fields(member) if member else node)[where[: node.ndim]]
+            values = np.asarray(rows[(..., *where[node.ndim :])])
+        else:
+            values = np.asarray(node[where])
+        absent = self._gaps[owner].within(where[: node.ndim], values)
+        if absent is None:
+            return values
+        attributes = self.attributes_of(owner)
+        if "_FillValue" in attributes and values.dtype.kind in "iu":
+            values[absent] = attributes["_FillValue"].flat[0]
+            return values
+        if "_Unsigned" in attributes:
+            raise ValueError("a part of it was never written, and it has no fill value")
+        return np.where(absent, np.nan, values)
 
     def _read_flat(self, name: str, where: tuple[slice, ...]) -> Array | None:
         """Read adjacent values without h5py, which first fills its result with zeros."""
@@ -120,7 +159,16 @@ class Hdf5Store(FileStore):
 
     def close(self) -> None:
         self._open.clear()
+        self._gaps.clear()
         self._file.close()
+
+
+def _chosen_fill(node: Any) -> float | None:
+    state = node.id.get_create_plist().fill_value_defined()
+    if state != h5py.h5d.FILL_VALUE_USER_DEFINED or node.dtype.kind not in "iuf":
+        return None
+    fill: float = node.fillvalue.item()
+    return fill
 
 
 def _is_bare(node: Any) -> bool:

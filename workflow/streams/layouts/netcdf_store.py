@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,8 @@ from typing import Any
 import netCDF4
 
 from workflow.errors import DataError
-from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute, netcdf_fill
+from workflow.streams.layouts.netcdf_size import required_bytes
+from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
 from workflow.types import Array
 
 
@@ -22,10 +22,12 @@ class NetcdfStore(FileStore):
         self._file: Any = netCDF4.Dataset(path)
         self._file.set_auto_maskandscale(False)
         self._variables = self._file.variables
-        needed = sum(math.prod(v.shape) * v.dtype.itemsize for v in self._variables.values())
+        records = sum(len(d) for d in self._file.dimensions.values() if d.isunlimited())
+        with path.open("rb") as file:
+            needed = required_bytes(file, records)
         if (size := path.stat().st_size) < needed:  # the library would return zeros
             self.close()
-            raise DataError(f"it is truncated: it has {size} bytes for {needed} bytes of data")
+            raise DataError(f"it is truncated: it has {size} of {needed} bytes")
 
     def names(self) -> Collection[str]:
         return list(self._variables)
@@ -47,8 +49,9 @@ class NetcdfStore(FileStore):
         found = {
             k: as_attribute(node.getncattr(k)) for k in (() if node is None else node.ncattrs())
         }
-        if owner and node is not None and (fill := netcdf_fill(node.dtype, found)):
-            found["_FillValue"] = as_attribute(fill)
+        if owner and node is not None and node.dtype.itemsize > 1 and "_Unsigned" not in found:
+            default = netCDF4.default_fillvals[node.dtype.str[1:]]
+            found.setdefault("_FillValue", as_attribute(default))
         return {key: value for key, value in found.items() if value is not None}
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:

@@ -13,10 +13,12 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.plugins import suggest_name
+from workflow.streams.files.names import natural_order
+from workflow.streams.layouts.decoding import Decoder
 from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import Store, whole
 from workflow.streams.layouts.times import reference_s, unit_s
-from workflow.streams.layouts.view import ArrayView, Decoder
+from workflow.streams.layouts.view import ArrayView
 from workflow.types import Array
 
 PATTERNS = {"trajectory": r"[^/]+", "step": r"\d+", "time": r"-?\d+(?:[._]\d+)?(?:[eE][-+]?\d+)?"}
@@ -81,6 +83,10 @@ class Outputs:
         if self.layout.placeholders:
             return bool(self._placeholders())
         return any(self.store.info(spec.array) for spec in specs)
+
+    def has_static(self) -> bool:
+        """Return whether the store has any static field or record."""
+        return any(self.store.info(spec.array) for spec in self.layout.arrays() if spec.static)
 
     def _placeholders(self) -> list[list[dict[str, str]]]:
         """Return the texts of the placeholders for each trajectory, in the order of time."""
@@ -178,6 +184,16 @@ class Output:
         """Return a whole array or numeric attribute as stored, or None if there is none."""
         return self.outputs.small(expand(template, self.names))
 
+    def required(self, key: str, template: str) -> Array:
+        """Like `small`, but raise DataError that names the layout's `key` if there is none."""
+        if (values := self.small(template)) is None:
+            raise self.outputs.missing(key, template)
+        return values
+
+    def decoded(self, template: str, stored: Array) -> Array:
+        """Return values of an array unpacked, and with NaN for invalid ones."""
+        return self.outputs.decoder_of(expand(template, self.names))(stored)
+
     def step(self) -> int | None:
         """Return the step number, or None if the layout or the data has none."""
         value = self._clock("step", self.layout.step, self.layout.step_interval)
@@ -263,11 +279,6 @@ def _small(store: Store, name: str) -> Array | None:
 def expand(template: str, names: Mapping[str, str]) -> str:
     """Replace the placeholders in the name of an array."""
     return PLACEHOLDER.sub(lambda m: names.get(m[1], m[0]), template) if names else template
-
-
-def natural_order(name: str) -> list[Any]:
-    """A sort key that puts "run2" before "run10"."""
-    return [int(part) if i % 2 else part for i, part in enumerate(re.split(r"(\d+)", name))]
 
 
 def _number(text: str) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -9,11 +10,12 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.layouts.edges import SIDES, edges_of, shape_of, without_counts
+from workflow.streams.layouts.cells import CellBlock, cell_centres, read_cells
+from workflow.streams.layouts.edges import edges_of, neighbours_of
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.spec import EDGES
 from workflow.streams.layouts.view import ArrayView
-from workflow.streams.openpmd.schema import AXES
+from workflow.streams.openpmd.schema import AXES, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
 from workflow.types import DIMENSIONLESS, LENGTH, Array
 
@@ -22,8 +24,12 @@ from workflow.types import DIMENSIONLESS, LENGTH, Array
 class EdgeCache:
     """The edges of the latest mesh, which rarely changes."""
 
-    cells: Array | None = None
+    cells: Sequence[CellBlock] = ()
     edges: Array | None = None
+
+    def has(self, cells: Sequence[CellBlock]) -> bool:
+        pairs = zip(cells, self.cells, strict=False)
+        return bool(self.cells) and all(np.array_equal(a.nodes, b.nodes) for a, b in pairs)
 
 
 class Points:
@@ -56,10 +62,14 @@ class Points:
         self._padded = "id" in self._views and self._views["id"].decoded.has_fill_value
         count = len(self._owned) if self._padded or table.ghosts is not None else self._stored
         self.lengths = dict.fromkeys(self._components, count)
-        if table.cells is not None:
-            for end, values in zip(("source", "target"), self._edges(cache), strict=True):
+        if table.cells:
+            cells = self._cells()
+            for axis, name in zip(AXES, table.node_positions, strict=False):
+                centres = cell_centres(output, species, name, cells[0].nodes)
+                self._whole[f"{species}/position/{axis}"] = centres
+            for end, values in zip(("source", "target"), self._edges(cells, cache), strict=True):
                 self._whole[f"{species}{EDGES}/{end}"] = values
-                self.lengths[f"{species}{EDGES}/{end}"] = len(values)
+            self.lengths |= {path: len(values) for path, values in self._whole.items()}
 
     def attributes(self) -> dict[str, Any]:
         """Return the attributes of the records, by their path relative to the particles' group."""
@@ -70,6 +80,9 @@ class Points:
             found[f"{species}/{record}/unitDimension"] = np.array(dimension)
             found[f"{species}/{record}/timeOffset"] = np.array(0.0)
             found[f"{path}/unitSI"] = np.array(1.0)
+        for key, view in self._views.items():
+            if view.unit:
+                found[f"{self._species}/{key.partition('/')[0]}/{UNIT_LABEL}"] = view.unit
         return found
 
     def itemsize(self, path: str) -> int:
@@ -93,13 +106,8 @@ class Points:
         view = self._views[key]
         span = view.request({**self._output.where, "point": (start, count)}, components)
         (array,) = self._output.store.fetch([(view.name, span)])
-        array = array.astype(np.int64) if key == "id" else view.decoded(array)
+        array = _as_ids(array, view) if key == "id" else view.decoded(array)
         return view.split(array, ["point"], components)
-
-    def _required(self, key: str, name: str) -> Array:
-        if (values := self._output.small(name)) is None:
-            raise self._output.outputs.missing(f"points.{self._species}.{key}", name)
-        return values
 
     @cached_property
     def _owned(self) -> Array:
@@ -109,7 +117,7 @@ class Points:
             used = ~np.isnan(self._views["id"].decoded(self._ids))
         if self._table.ghosts is None:
             return np.flatnonzero(used)
-        ghosts = self._required("ghosts", self._table.ghosts).ravel()
+        ghosts = self._output.required(f"points.{self._species}.ghosts", self._table.ghosts).ravel()
         if len(ghosts) != self._stored:
             raise DataError(
                 f"{self._table.ghosts} has {len(ghosts)} values for {self._stored} points."
@@ -137,42 +145,44 @@ class Points:
             )
         return rows
 
-    def _edges(self, cache: EdgeCache) -> Array:
-        name, shape = self._table.cells, self._table.cell_type
-        assert name is not None
-        assert shape is not None
-        cells = self._required("cells", name)
-        if cells.ndim != 2 or cells.dtype.kind not in "iu":
-            raise DataError(f"{name} must be integers (cells, nodes), got the shape {cells.shape}.")
-        shape = shape if shape in SIDES else shape_of(self._required("cell_type", shape))
-        cells = self._global_rows(name, without_counts(cells, shape).astype(np.int64))
-        if self._rows is not None:
-            owners, ids = self._ids[self._rows], self._ids[cells]
-            cells = np.searchsorted(owners, ids)
-            if (np.append(owners, -1)[cells] != ids).any():
-                raise DataError(f"{name} refers to a ghost whose id no other point has.")
-        if cache.edges is None or cache.cells is None or not np.array_equal(cells, cache.cells):
-            cache.cells, cache.edges = cells, edges_of(cells, shape)
+    def _cells(self) -> list[CellBlock]:
+        output, species, table = self._output, self._species, self._table
+        ranks = output.store.spans(next(iter(self._views.values())).name)
+        if table.rows == "nodes":
+            blocks = read_cells(output, species, self._stored, ranks)
+            return [CellBlock(shape, self._sorted_rows(nodes)) for shape, nodes in blocks]
+        key = f"points.{species}.node_positions"
+        sizes = (output.required(key, name).size for name in table.node_positions)
+        (block,) = read_cells(output, species, min(sizes, default=None), ranks)
+        if len(block.nodes) != self._stored:
+            raise DataError(f"{table.cells} has {len(block.nodes)} cells for {self._stored} rows.")
+        return [block]
+
+    def _sorted_rows(self, cells: Array) -> Array:
+        """Convert stored rows to those of the table, which has no ghosts and is sorted by id."""
+        if self._rows is None:
+            return cells
+        owners, ids = self._ids[self._rows], self._ids[cells]
+        rows = np.searchsorted(owners, ids)
+        if (np.append(owners, -1)[rows] != ids)[cells >= 0].any():
+            raise DataError(f"{self._table.cells} refers to a ghost whose id no other point has.")
+        return np.where(cells < 0, cells, rows)
+
+    def _edges(self, cells: Sequence[CellBlock], cache: EdgeCache) -> Array:
+        if cache.edges is None or not cache.has(cells):
+            connect = edges_of if self._table.rows == "nodes" else neighbours_of
+            edges = np.concatenate([connect(nodes, shape) for shape, nodes in cells], axis=1)
+            cache.edges = edges_of(edges.T, "line") if len(cells) > 1 else edges
+            cache.cells = cells
         return cache.edges
 
-    def _global_rows(self, name: str, cells: Array) -> Array:
-        """Convert node numbers that count within a rank's block, or from 1, to stored rows."""
-        store, info = self._output.store, self._output.store.info(name)
-        if info is not None and info.local:
-            theirs = store.spans(name)
-            ours = store.spans(next(iter(self._views.values())).name)
-            if len(theirs) != len(ours):
-                raise DataError(f"{name} has {len(theirs)} blocks for {len(ours)} of points.")
-            starts = np.repeat([start[0] for start, _ in ours], [count[0] for _, count in theirs])
-            cells = cells + starts[:, None]
-        if cells.size and cells.min() >= 1 and cells.max() == self._stored:
-            cells = cells - 1
-        if cells.size and not 0 <= cells.min() <= cells.max() < self._stored:
-            raise DataError(
-                f"{name} has node numbers from {cells.min()} to {cells.max()}, but "
-                f"{self._species} has {self._stored} points."
-            )
-        return cells
+
+def _as_ids(stored: Array, view: ArrayView) -> Array:
+    if stored.dtype.kind == "f" and np.isnan(stored).any():
+        if view.spec.fill_value is None:
+            raise DataError(f"{view.name} has ids that were never written. Give it a fill_value.")
+        stored = np.nan_to_num(stored, nan=view.spec.fill_value)
+    return stored.astype(np.int64)
 
 
 def _suffixes(record: str, view: ArrayView) -> list[str]:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 
+from workflow.errors import ConfigError
+from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.numbering import Numbering, Position
-from workflow.streams.layouts.outputs import Output, Outputs, Segment
+from workflow.streams.layouts.outputs import Output, Outputs, Segment, expand
 from workflow.streams.layouts.points import EdgeCache
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import KeptArray, LastingStore, Store
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.windows.units import same_unit
 
 
 class OutputSequence:
@@ -26,6 +29,7 @@ class OutputSequence:
     ) -> None:
         self.layout = layout
         self._numbering = Numbering(notices, validate_every=validate_every, live=live)
+        self._units: dict[str, str] = {}  # the first that each array has stated
         self._kept: dict[str, KeptArray] = {}
         self._edges: dict[str, EdgeCache] = defaultdict(EdgeCache)
         self._waiting: deque[tuple[Segment, range]] = deque()
@@ -66,6 +70,7 @@ class OutputSequence:
 
         Raises:
             DataError: The arrays do not match the layout.
+            ConfigError: One has another unit than in earlier files.
         """
         layout, separate = self.layout, self.layout.files == "trajectories"
         self._waiting.clear()
@@ -79,6 +84,8 @@ class OutputSequence:
         if not self.outputs.has_data():
             return
         segments = self.outputs.segments()
+        if new_file:
+            self._check_units(segments)
         self._members = max((segment.member + 1 for segment in segments), default=0)
         self._has_members |= self._members > 1 or (separate and not alone)
         self._waiting.extend((segment, segment.times) for segment in segments if segment.times)
@@ -89,6 +96,22 @@ class OutputSequence:
             self._ordinals = Counter(
                 dict.fromkeys(range(self._members), self._count // self._members)
             )
+
+    def _check_units(self, segments: list[Segment]) -> None:
+        segment = next((segment for segment in segments if segment.times), None)
+        if segment is None:
+            return
+        for spec in (*self.layout.arrays(), *self.layout.parameters.values()):
+            name = expand(spec.array, segment.names)
+            unit = unit_label(self.outputs.attributes_of(name))
+            if not unit or " since " in unit:  # files may count from different dates
+                continue
+            first = self._units.setdefault(spec.array, unit)
+            if not same_unit(unit, first):
+                raise ConfigError(
+                    f"'{name}' has the unit {unit}, but earlier files have {first}. Convert the "
+                    "files to one unit, or read only those that agree."
+                )
 
     def keep(self, start: int, stop: int) -> None:
         """Keep only this part of the queue."""

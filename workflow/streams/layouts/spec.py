@@ -59,8 +59,12 @@ def _with_names(given: Any) -> Any:
 Arrays = Annotated[dict[str, ArraySpec], BeforeValidator(_with_names)]
 
 
+def _listed(names: str | tuple[str, ...] | None) -> tuple[str, ...]:
+    return (names,) if isinstance(names, str) else names or ()
+
+
 class PointTable(_Section):
-    """Particles, or the nodes of an unstructured mesh."""
+    """Particles, or the nodes or cells of an unstructured mesh."""
 
     records: Arrays = Field(
         min_length=1,
@@ -70,12 +74,29 @@ class PointTable(_Section):
         None,
         description="An array that is nonzero for copies of other ranks' points.",
     )
-    cells: str | None = Field(
-        None, description="An array (cells, nodes) of row numbers, which gives the edges."
+    cells: str | tuple[str, ...] | None = Field(
+        None, description="One or more arrays (cells, nodes) of node numbers, which give the edges."
     )
-    cell_type: str | None = Field(
-        None, description="The name of the cells' shape, or of an array that holds its VTK number."
+    cell_type: str | tuple[str, ...] | None = Field(
+        None,
+        description="For each, the name of the cells' shape, or of an array with its VTK number.",
     )
+    cells_transposed: bool = Field(False, description="The cells are stored as (nodes, cells).")
+    start_index: Literal[0, 1] | None = Field(
+        None, description="The number of the first node. By default the cells show it."
+    )
+    rows: Literal["nodes", "cells"] = Field(
+        "nodes", description="What the records describe. Cells are joined where they share a side."
+    )
+    node_positions: tuple[str, ...] = Field(
+        (),
+        max_length=3,
+        description="The nodes' x, y and z, whose means are the positions of cells that have none.",
+    )
+
+    def cell_blocks(self) -> list[tuple[str, str]]:
+        """Return each array of `cells` with its `cell_type`."""
+        return list(zip(_listed(self.cells), _listed(self.cell_type), strict=True))
 
     @model_validator(mode="after")
     def _check(self) -> PointTable:
@@ -86,8 +107,14 @@ class PointTable(_Section):
                 nested and (not component or "/" in component or record in self.records)
             ):
                 raise ValueError(f"'{name}' must be a record, or a component such as position/x")
-        if (self.cells is None) != (self.cell_type is None):
-            raise ValueError("set both 'cells' and 'cell_type', or neither")
+        if len(_listed(self.cells)) != len(_listed(self.cell_type)):
+            raise ValueError("set one 'cell_type' for each array of 'cells'")
+        is_reordered = self.ghosts or "id" in self.records
+        if self.rows == "cells" and (len(_listed(self.cells)) != 1 or is_reordered):
+            raise ValueError("rows: cells needs one array of 'cells', and no 'ghosts' or 'id'")
+        has_position = any(name.partition("/")[0] == "position" for name in self.records)
+        if self.node_positions and (self.rows != "cells" or has_position):
+            raise ValueError("'node_positions' needs rows: cells, and no record 'position'")
         if self.cells and self.ghosts and "id" not in self.records:
             raise ValueError("cells with 'ghosts' need a record 'id', to find the ghosts' owners")
         return self
@@ -114,6 +141,7 @@ class SourceLayout(_Section):
     coordinates: dict[Literal["x", "y", "z"], str] = Field(
         {}, description="The vector of cell positions along each axis."
     )
+    ascending: bool = Field(True, description="Reverse the axes whose `coordinates` decrease.")
     parameters: Arrays = Field({}, description="Numbers that describe the simulation.")
     points: dict[str, PointTable] = Field(
         {}, description="Tables of points, by the name of their species."
@@ -137,6 +165,15 @@ class SourceLayout(_Section):
         if {"step", "time"} <= self.placeholders:
             raise ValueError("use either {step} or {time} in the names of arrays")
         return self
+
+    def to_stored(self) -> dict[str, Any]:
+        """Return the JSON values that checkpoints and exports keep."""
+        return self.model_dump(mode="json", exclude_defaults=True) | {"ascending": self.ascending}
+
+    @classmethod
+    def from_stored(cls, values: Mapping[str, Any]) -> SourceLayout:
+        """Invert `to_stored`. Models of releases without `ascending` saw the stored order."""
+        return cls.model_validate({"ascending": False, **values})
 
     def arrays(self) -> Iterator[ArraySpec]:
         """Yield the fields and the records of points."""
@@ -165,7 +202,7 @@ class SourceLayout(_Section):
         specs = (spec for spec in (*static, *self.parameters.values()) if "time" not in spec.axes)
         names = {spec.array for spec in specs} | set(self.coordinates.values())
         for table in self.points.values():
-            names.update(filter(None, (table.ghosts, table.cells, table.cell_type)))
+            names.update(_listed(table.ghosts), table.node_positions, *table.cell_blocks())
         return names
 
     def per_step(self, shapes: Mapping[str, tuple[int, ...]]) -> SourceLayout | None:

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Protocol
 
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.openpmd.step import Span
+from workflow.streams.openpmd.step import Span, StreamWarnings
 from workflow.types import Array
 
 NUMERIC = "biufc"  # kinds of dtype
-NETCDF_FILLS = {  # the defaults for values that were never written, by dtype
-    **dict.fromkeys(("f4", "f8"), 9.969209968386869e36),
-    "i2": -(2**15) + 1,
-    "i4": -(2**31) + 1,
-    "i8": -(2**63) + 2,
-}
 BLOCK_BYTES = 2**26  # largest block that is read ahead
 CACHE_BYTES = 2**28  # of all such blocks
 
@@ -35,6 +30,7 @@ class ArrayInfo:
         unlimited: Whether the writer can extend each axis.
         chunks: The shape of the pieces that can only be decoded whole.
         local: It consists of blocks without offsets, which are joined along the first axis.
+        fill: The value that the writer chose for unwritten cells of an HDF5 dataset, if any.
     """
 
     shape: tuple[int, ...]
@@ -44,6 +40,7 @@ class ArrayInfo:
     unlimited: tuple[bool, ...] = ()
     chunks: tuple[int, ...] = ()
     local: bool = False
+    fill: float | None = None
 
 
 class Store(Protocol):
@@ -201,10 +198,26 @@ def slices(span: Span) -> tuple[slice, ...]:
     return tuple(slice(start, start + count) for start, count in zip(*span, strict=True))
 
 
-def netcdf_fill(dtype: np.dtype[Any], attributes: Collection[str]) -> float | None:
-    """Return the fill value that NetCDF implies for an array with these attributes, if any."""
-    declared = "_FillValue" in attributes or "_Unsigned" in attributes
-    return None if declared else NETCDF_FILLS.get(dtype.str[1:])
+def uniform_chunks(
+    values: Array, where: tuple[slice, ...], chunks: Sequence[int], fill: Any
+) -> Iterator[tuple[tuple[int, ...], tuple[slice, ...]]]:
+    """Yield the corner and cells of each chunk in which the `values` at `where` equal `fill`."""
+    if not values.size:
+        return
+    axes = list(zip(where, chunks, strict=False))
+    starts = [np.arange(-(part.start % n), part.stop - part.start, n) for part, n in axes]
+    first_cells = values[np.ix_(*(start.clip(0) for start in starts))]
+    for index in np.argwhere(first_cells == fill):
+        low = [int(start[i]) for start, i in zip(starts, index, strict=False)]
+        cells = tuple(slice(max(0, at), at + n) for at, n in zip(low, chunks, strict=True))
+        if (values[cells] == fill).all():
+            yield tuple(at + part.start for at, part in zip(low, where, strict=False)), cells
+
+
+@lru_cache(maxsize=4096)
+def warn_once(about: str, text: str) -> None:
+    """Warn of a file or an array, however often this process opens it."""
+    StreamWarnings(about).warn(text, text)
 
 
 def as_attribute(value: Any) -> Any:

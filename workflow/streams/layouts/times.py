@@ -1,53 +1,83 @@
-"""Convert times to seconds, following the units and calendars of the CF conventions."""
+"""Convert times to seconds, with cftime for the units and calendars of the CF conventions."""
 
 from __future__ import annotations
 
-import calendar
+import logging
 import re
+import warnings
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
+import cftime
+
+from workflow.streams.layouts.decoding import unit_label
+from workflow.windows.units import seconds_in
+
+log = logging.getLogger(__name__)
+
 DAY_S = 86400.0
-SECONDS = {
-    "week": 7 * DAY_S,
-    **dict.fromkeys(("day", "d"), DAY_S),
-    **dict.fromkeys(("hour", "hr", "h"), 3600.0),
-    **dict.fromkeys(("minute", "min"), 60.0),
-    **dict.fromkeys(("millisecond", "ms"), 1e-3),
-    **dict.fromkeys(("microsecond", "us"), 1e-6),
-    **dict.fromkeys(("nanosecond", "ns"), 1e-9),
-    **dict.fromkeys(("picosecond", "ps"), 1e-12),
-    **dict.fromkeys(("femtosecond", "fs"), 1e-15),
-}
 YEARS = {"year": 1.0, "yr": 1.0, "month": 1 / 12}
-YEAR_DAYS = {"360_day": 360, "noleap": 365, "365_day": 365, "all_leap": 366, "366_day": 366}
-MEAN_YEAR_DAYS = 365.242198781  # as in UDUNITS
-DATE = re.compile(r" since +(-?\d+)-(\d+)-(\d+)(?:[ T_]+(\d+)(?::(\d+)(?::(\d+\.?\d*))?)?)?")
+MEAN_YEAR_DAYS = 365.242198781  # as the CF conventions define it for calendars with leap years
+SINCE = re.compile(r"\s+since\s+", re.I)
 
 
 def unit_s(attributes: Mapping[str, Any]) -> float:
-    """Return the seconds in the unit of an array with these attributes; 1 if it is unknown."""
-    unit = str(attributes.get("units", attributes.get("unit", ""))).partition(" ")[0].lower()
-    if years := YEARS.get(unit.removesuffix("s")):
-        return years * (_year_days(attributes) or MEAN_YEAR_DAYS) * DAY_S
-    return SECONDS.get(unit) or SECONDS.get(unit.removesuffix("s"), 1.0)
+    """Return the seconds in the unit of an array with these attributes; 1 if it has none."""
+    unit = SINCE.split(unit_label(attributes))[0]
+    return 1.0 if unit in ("", "1") else _unit_s(unit, _calendar(attributes))
 
 
 def reference_s(attributes: Mapping[str, Any]) -> float:
     """Return the date in a unit such as "days since 2000-01-01", or 0 if there is none.
 
-    The result counts seconds from the year 0 of the array's calendar.
+    The result counts seconds from the first day of the array's calendar, in UTC.
     """
-    if not (date := DATE.search(str(attributes.get("units")))):
+    _, *date = SINCE.split(unit_label(attributes))
+    return _date_s(date[0], _calendar(attributes)) if date else 0.0
+
+
+def _calendar(attributes: Mapping[str, Any]) -> str:
+    return _known_calendar(str(attributes.get("calendar", "")).strip().lower() or "standard")
+
+
+@lru_cache(maxsize=64)
+def _known_calendar(name: str) -> str:
+    try:
+        cftime.datetime(2000, 1, 1, calendar=name)
+    except ValueError:
+        log.warning("The calendar '%s' is not known, so the standard one is used.", name)
+        return "standard"
+    return name
+
+
+@lru_cache(maxsize=64)
+def _unit_s(unit: str, calendar: str) -> float:
+    if years := YEARS.get(unit.lower().removesuffix("s")):
+        days = (_date_s("2004-01-01", calendar) - _date_s("2000-01-01", calendar)) / DAY_S / 4
+        return years * (days if days.is_integer() else MEAN_YEAR_DAYS) * DAY_S
+    with suppress(ValueError):
+        start, end = cftime.num2date([0, 1], f"{unit} since 2000-01-01", calendar)
+        return float((end - start).total_seconds())
+    seconds = seconds_in(unit) or seconds_in(unit.lower())
+    if seconds is None:
+        log.warning("'%s' is no known unit of time, so its values are used as seconds.", unit)
+    return seconds or 1.0
+
+
+@lru_cache(maxsize=1024)
+def _date_s(text: str, calendar: str) -> float:
+    # cftime ignores an hour without minutes, and a time zone whose hour has one digit.
+    full = re.sub(r"^(\S+[ T_]\d\d?)$", r"\1:00", " ".join(text.split()))
+    full = re.sub(r"(:[\d.]+ ?[+-])(\d(:\d\d)?)$", r"\g<1>0\2", full)
+    year_zero = True if re.match("0+-", full) else None
+    try:
+        with warnings.catch_warnings(action="ignore"):  # about the years before 1
+            date = cftime.num2date(0, f"seconds since {full}", calendar, has_year_zero=year_zero)
+            days = date.toordinal()
+    except (ValueError, TypeError):
+        log.warning("'%s' is no date, so all files are taken to count from the same time.", text)
         return 0.0
-    year, month, day = map(int, date.group(1, 2, 3))
-    hour, minute, second = (float(part or 0) for part in date.group(4, 5, 6))
-    fixed = _year_days(attributes)
-    days = fixed * year if fixed else 365 * year + calendar.leapdays(0, year)
-    leap = fixed == 366 if fixed else calendar.isleap(year)
-    months = [30] * 12 if fixed == 360 else [31, 28 + leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
-    return (days + sum(months[: month - 1]) + day - 1) * DAY_S + 3600 * hour + 60 * minute + second
-
-
-def _year_days(attributes: Mapping[str, Any]) -> int | None:
-    return YEAR_DAYS.get(str(attributes.get("calendar")).lower())
+    seconds = 3600 * date.hour + 60 * date.minute + date.second + date.microsecond / 1e6
+    return float((days + 1) * DAY_S + seconds)

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
+from workflow.streams.layouts.decoding import Decoder, unit_label
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
 from workflow.streams.openpmd.step import Span
@@ -26,6 +27,7 @@ class ArrayView:
 
     Attributes:
         decoded: Converts stored values.
+        unit: The unit that the file states, or "".
         lengths: The length of each axis but the components'.
         components: The indices of the components to read, counted over all component axes.
 
@@ -46,6 +48,7 @@ class ArrayView:
             spec = spec.model_copy(update={"axes": (*spec.axes, "component")})
         self.name, self.spec, self.info = name, spec, info
         self.decoded = Decoder(attributes, spec.fill_value)
+        self.unit = unit_label(attributes)
         if len(spec.axes) != len(info.shape):
             raise DataError(
                 f"source.layout gives {name} the axes [{', '.join(spec.axes)}], but it has the "
@@ -80,36 +83,3 @@ class ArrayView:
         turned = turned.reshape(math.prod(array.shape[i] for i in leading), *shape)
         first = min(components) if stored.count("component") == 1 else 0
         return [np.ascontiguousarray(turned[i - first]) for i in components]
-
-
-class Decoder:
-    """Unpacks values and replaces fill values by NaN, following the CF conventions."""
-
-    def __init__(self, attributes: Mapping[str, Any], fill: float | None = None) -> None:
-        declared = attributes.get("_FillValue"), attributes.get("missing_value"), fill
-        self._fills = [v for given in declared for v in _numbers(given) if not math.isnan(v)]
-        self._scale = _numbers(attributes.get("scale_factor"))
-        self._offset = _numbers(attributes.get("add_offset"))
-        self._unsigned = str(attributes.get("_Unsigned")) == "true"
-
-    @property
-    def has_fill_value(self) -> bool:
-        return bool(self._fills)
-
-    def __call__(self, array: Array) -> Array:
-        invalid = None
-        for value in self._fills:
-            with np.errstate(over="ignore"):
-                found = array == (array.dtype.type(value) if array.dtype.kind == "f" else value)
-            invalid = found if invalid is None else invalid | found
-        if self._unsigned and array.dtype.kind == "i":
-            array = array.view(f"u{array.dtype.itemsize}")
-        if self._scale:
-            array = array * np.float64(self._scale[0])
-        if self._offset:
-            array = array + np.float64(self._offset[0])
-        return np.where(invalid, np.nan, array) if invalid is not None and invalid.any() else array
-
-
-def _numbers(value: Any) -> list[float]:
-    return np.ravel(value).real.tolist() if isinstance(value, float | np.ndarray) else []

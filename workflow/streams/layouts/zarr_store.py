@@ -11,8 +11,16 @@ from typing import Any
 import numpy as np
 import zarr
 
+from workflow.streams.layouts.decoding import PACKING
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
-from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
+from workflow.streams.layouts.store import (
+    NUMERIC,
+    ArrayInfo,
+    FileStore,
+    as_attribute,
+    uniform_chunks,
+    warn_once,
+)
 from workflow.types import Array
 
 DIMENSIONS = "_ARRAY_DIMENSIONS"
@@ -23,6 +31,7 @@ class ZarrStore(FileStore):
 
     def __init__(self, path: Path) -> None:
         super().__init__()
+        self._path = path
         self._nodes: dict[str, Any]
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about other files in the folder, and string types
@@ -55,7 +64,9 @@ class ZarrStore(FileStore):
         if (node := self._nodes.get(owner)) is None:
             return {}
         given = dict(node.attrs)
-        if given.pop(DIMENSIONS, None) is not None and node.fill_value:  # zero is only a default
+        by_xarray = given.pop(DIMENSIONS, None) is not None
+        is_packed = not given.keys().isdisjoint(PACKING)
+        if by_xarray and (node.fill_value or is_packed):  # otherwise zero is only a default
             given.setdefault("_FillValue", node.fill_value)
         if isinstance(fill := given.get("_FillValue"), str) and len(fill) == 12:
             given["_FillValue"] = np.frombuffer(base64.b64decode(fill), "<f8")
@@ -63,7 +74,24 @@ class ZarrStore(FileStore):
         return {key: value for key, value in found.items() if value is not None}
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
-        return np.asarray(self._nodes[name][where])
+        node = self._nodes[name]
+        values = np.asarray(node[where])
+        if node.ndim < 2:
+            return values
+        chunks, fill = node.shards or node.chunks, node.fill_value or 0
+        for corner, _ in uniform_chunks(values, where, chunks, fill):
+            index = tuple(at // n for at, n in zip(corner, chunks, strict=True))
+            if (self._path / node.path / node.metadata.encode_chunk_key(index)).exists():
+                continue
+            if not np.any(self.attributes_of(name).get("_FillValue") == fill):
+                warn_once(
+                    str(self._path),
+                    f"chunks of '{name}' are absent, and are read as {fill}, since Zarr omits "
+                    "chunks that hold only this value. If they were never written, set "
+                    f"fill_value: {fill} for the array in source.layout",
+                )
+            break
+        return values
 
     def close(self) -> None:
         self._nodes = {}

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.openpmd.schema import JSON_SUFFIX, PATCHES
+from workflow.streams.openpmd.schema import JSON_SUFFIX, PATCHES, UNIT_LABEL
 from workflow.streams.openpmd.step import (
     StreamStep,
     StreamWarnings,
@@ -269,12 +269,14 @@ class Contents:
     def _unit(self, component: str) -> Unit:
         record = self.record(component)
         dimension = self.vector(f"{record}/unitDimension")
+        label = self.step.attribute(f"{record}/{UNIT_LABEL}")
         return Unit(
             si=self.number(f"{self.full(component)}/unitSI", 1.0),
             dimension=tuple(dimension.tolist()) if len(dimension) == 7 else DIMENSIONLESS,
             macro_weighted=bool(self.number(f"{record}/macroWeighted", 0.0)),
             weighting_power=self.number(f"{record}/weightingPower", 0.0),
             time_offset=self.number(f"{record}/timeOffset", 0.0),
+            label=label if isinstance(label, str) else "",
         )
 
     def below(self) -> Mapping[str, Any]:

@@ -29,6 +29,7 @@ GROUPS = "__openPMD_groups"
 RANK_TABLE = "/rankTable"
 PATCHES = "particlePatches"
 SNAPSHOT = "/data/snapshot"
+UNIT_LABEL = "billowUnit"  # attribute of a record whose unit is known only as text
 JSON_SUFFIX = "_json"  # marks the JSON copy of a string list, since SST loses such lists
 AXES = ("x", "y", "z")
 # Axis names of PIConGPU's radiation meshes, which are not on the grid. If the first axis is

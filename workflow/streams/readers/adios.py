@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,7 +28,7 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.streams.adios.arrays import ArrayStep
-from workflow.streams.adios.connect import OpenEngine, open_bp, open_sst
+from workflow.streams.adios.connect import OpenEngine, array_steps, open_bp, open_sst
 from workflow.streams.adios.decompress import Decompressor
 from workflow.streams.adios.engine import (
     EngineStep,
@@ -42,6 +42,7 @@ from workflow.streams.files.bp import (
     is_closed,
     remove_profile,
 )
+from workflow.streams.files.names import is_glob
 from workflow.streams.files.queue import FileQueue
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
@@ -59,8 +60,10 @@ from workflow.streams.status import OVER
 from workflow.types import StreamState
 
 if TYPE_CHECKING:
+    from workflow.streams.layouts.file_order import FileOrder
     from workflow.streams.layouts.sequence import OutputSequence
     from workflow.streams.layouts.spec import SourceLayout
+    from workflow.streams.layouts.store import Store
 
 log = logging.getLogger(__name__)
 Status = bindings.StepStatus
@@ -119,7 +122,8 @@ class AdiosReader(StepReader):
         self._stats["missed_before_join"] = 0.0
 
         # The open stream or file.
-        self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock)
+        self._order = _file_order(layout) if layout and is_glob(Path(path)) else None
+        self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock, arrange=self._order)
         self._file = Path(path)
         self._file_is_empty = True
         self._opened: OpenEngine | None = None
@@ -417,7 +421,8 @@ class AdiosReader(StepReader):
             self._warnings.warn("group-based", GROUP_BASED)
 
     def _load_declared(self, outputs: OutputSequence, step: ArrayStep, number: int) -> None:
-        in_name = self._files.number + number if self._files.is_series else None
+        is_numbered = self._files.is_series and self._order is None
+        in_name = self._files.number + number if is_numbered else None
         if not outputs.has_begun:
             shapes = {name: info.shape for name in step.names() if (info := step.info(name))}
             if (adapted := outputs.layout.per_step(shapes)) is not None:
@@ -525,3 +530,13 @@ class AdiosReader(StepReader):
         if self._opened is not None:
             self._status_file.remove()
         self._close_file()
+
+
+def _file_order(layout: SourceLayout) -> FileOrder:
+    from workflow.streams.layouts.file_order import FileOrder  # loads pydantic
+
+    def steps_once_closed(file: Path) -> Generator[Store]:
+        if is_closed(file):
+            yield from array_steps(file)
+
+    return FileOrder(layout, steps_once_closed)

@@ -7,16 +7,19 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from workflow.errors import DataError, IterationSkipped
+from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.streams.files.names import is_glob
 from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked
-from workflow.streams.layouts.formats import open_store
+from workflow.streams.layouts.file_order import FileOrder
+from workflow.streams.layouts.formats import MID_WRITE, is_blank, open_store
 from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
-from workflow.streams.layouts.store import FileStore
+from workflow.streams.layouts.store import FileStore, warn_once
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.readers.step_reader import NextStep, StepReader
 
+MAX_NAMED = 8  # files in a warning
 REOPEN_S = 0.25  # minimum interval between two looks at a growing file
 
 
@@ -41,8 +44,10 @@ class ArrayFileReader(StepReader):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(name, silence_s=silence_s, clock=clock)
-        self._files = FileQueue(path, engine, idle_s=idle_s, clock=clock)
+        self._order = FileOrder(layout)
+        self._files = FileQueue(path, engine, idle_s=idle_s, clock=clock, arrange=self._order)
         self._files.wait_for_first(name, deadline_s)
+        self._warn_of_unmatched()
         self._sequence = OutputSequence(layout, self._warnings, validate_every=validate_every)
         self._follows = idle_s is not None
         self._grows = self._follows and not self._files.is_series and not layout.has_trajectories
@@ -96,6 +101,7 @@ class ArrayFileReader(StepReader):
             return True
         if self._files.over:
             self._close_store()
+            self._warn_of_unmatched()
             truncated = self._incomplete and (self._follows or not self._files.is_series)
             self._end(complete=self._has_read_any and not truncated)
         elif self._grows and self._read_growing():
@@ -104,11 +110,35 @@ class ArrayFileReader(StepReader):
             self._note_quiet()
         return False
 
-    def _read_finished(self, file: Path) -> None:
-        self._incomplete = True
+    def _warn_of_unmatched(self) -> None:
+        if names := [file.name for file in self._files.unmatched()]:
+            warn_once(
+                str(self._files.path),
+                f"{len(names)} similar file(s) do not match, and are not read: "
+                f"{', '.join(names[:MAX_NAMED])}. If they belong to it, give a wider glob",
+            )
+
+    def _load_finished(self, file: Path) -> str:
+        """Queue the outputs of a file. Return why a series can do without it, or ""."""
+        in_series = self._files.is_series
+        if in_series and is_blank(file):
+            return "is empty"
         self._load(file)
-        if not self._sequence and not self._sequence.outputs.has_data():
-            raise self._sequence.outputs.nothing_declared()
+        outputs = self._sequence.outputs
+        if self._sequence or outputs.has_data():
+            return "has no output" if in_series and not self._sequence else ""
+        if in_series and not outputs.store.names():
+            return "is empty"
+        if is_glob(self._files.path) and (self._has_read_any or outputs.has_static()):
+            return "has none of the layout's changing arrays"
+        raise outputs.nothing_declared()
+
+    def _read_finished(self, file: Path) -> None:
+        was_incomplete, self._incomplete = self._incomplete, True
+        if reason := self._load_finished(file):
+            warn_once(str(file), f"the file {reason}, so it is skipped")
+            self._incomplete = was_incomplete
+            return
         count = len(self._sequence)
         self._incomplete = file.is_file() and (is_locked(file) or not is_closed(file))
         self._sequence.keep(self._queued, count - self._incomplete)
@@ -127,8 +157,8 @@ class ArrayFileReader(StepReader):
         if self._fingerprint == before:
             return False
         try:
-            self._load(file)
-        except DataError:  # it may be in the middle of a write; the last look reports the rest
+            self._load(file, growing=True)
+        except MID_WRITE:  # the last look reports what remains
             return False
         count = len(self._sequence)
         complete = self._seen if count > self._seen else self._queued
@@ -137,14 +167,17 @@ class ArrayFileReader(StepReader):
         self._queued = complete
         return bool(self._sequence)
 
-    def _load(self, file: Path) -> None:
+    def _load(self, file: Path, *, growing: bool = False) -> None:
         self._close_store()
         self._file = file
-        self._store = open_store(file)
+        self._store = open_store(file, growing=growing)
         self._count_bytes_of(self._store)
         is_series = self._files.is_series
-        number = self._files.number if is_series else None
-        self._sequence.load(self._store, alone=not is_series, number=number)
+        number = self._files.number if is_series and self._order.by_name else None
+        try:
+            self._sequence.load(self._store, alone=not is_series, number=number)
+        except ConfigError as e:
+            raise ConfigError(f"{file}: {e}") from e
 
     def _close_store(self) -> None:
         store = self._store

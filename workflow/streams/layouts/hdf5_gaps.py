@@ -1,0 +1,139 @@
+"""Find the cells of an HDF5 dataset that nobody wrote, which h5py reads as the fill value."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import h5py
+import numpy as np
+
+from workflow.streams.layouts.store import uniform_chunks, warn_once
+from workflow.types import Array
+
+MAX_DEPTH = 4  # of virtual datasets whose sources are virtual too
+
+
+def open_hdf5(path: Path) -> Any:
+    """Open a file without a lock, which would make a simulation fail when it reopens the file."""
+    try:
+        return h5py.File(path, "r", locking=False)
+    except OSError as e:
+        if "already open for write" not in str(e):
+            raise
+        return h5py.File(path, "r", locking=False, swmr=True)
+
+
+def load_filters(dataset: Any) -> None:
+    """Make a dataset's compression filters available. Raise OSError if one is not."""
+    settings = dataset.id.get_create_plist()
+    for code, _, _, name in map(settings.get_filter, range(settings.get_nfilters())):
+        if code < h5py.h5z.FILTER_RESERVED or code == h5py.h5z.FILTER_LZF:
+            continue
+        with suppress(ImportError):
+            import hdf5plugin  # noqa: F401
+        if not h5py.h5z.filter_avail(code):
+            raise OSError(
+                f"it is compressed with the HDF5 filter {code} {name.decode(errors='replace')}. "
+                "Install hdf5plugin, or set HDF5_PLUGIN_PATH to a folder that has this filter"
+            )
+
+
+class Gaps:
+    """The unwritten chunks of a dataset, or the parts of a virtual one that have no source."""
+
+    def __init__(self, dataset: Any, depth: int = 0) -> None:
+        self._dataset = dataset
+        self._depth = depth
+        self._chunks = dataset.chunks
+        self._is_virtual = dataset.is_virtual
+        self._fill = 0 if dataset.dtype.kind == "V" else dataset.fillvalue
+        self._fills = {self._fill}  # including those of incomplete sources
+        load_filters(dataset)
+        sources = dataset.virtual_sources() if self._is_virtual else ()
+        self._covered = [source.vspace for source in sources if self._is_whole(source)]
+        self._sources = len(sources)
+
+    def within(self, where: tuple[slice, ...], values: Array) -> Array | None:
+        """Return a mask of the `values` at `where` that were not written, or None if all were."""
+        if self._is_virtual:
+            absent = np.isin(values, list(self._fills))
+            for selection in self._covered if absent.any() else ():
+                for cells in _selected(selection, where):
+                    absent[cells] = False
+            return absent if absent.any() else None
+        if self._is_allocated:
+            return None
+        absent = np.full(values.shape, not self._chunks)
+        for fill in {0, self._fill} if self._chunks else ():  # a writer may turn filling off
+            for corner, cells in uniform_chunks(values, where, self._chunks, fill):
+                absent[cells] = corner not in self._written
+        return absent if absent.any() else None
+
+    @cached_property
+    def _is_allocated(self) -> bool:
+        dataset = self._dataset
+        if self._is_virtual:
+            return len(self._covered) == self._sources
+        if not self._chunks:
+            return bool(dataset.id.get_storage_size() or dataset.external)
+        counts = (-(-n // chunk) for n, chunk in zip(dataset.shape, self._chunks, strict=True))
+        return bool(dataset.id.get_num_chunks() >= math.prod(counts))
+
+    @cached_property
+    def _written(self) -> set[tuple[int, ...]]:
+        corners: set[tuple[int, ...]] = set()
+        self._dataset.id.chunk_iter(lambda chunk: corners.add(chunk.chunk_offset))
+        return corners
+
+    def _is_whole(self, source: Any) -> bool:
+        """Return whether a source of a virtual dataset exists and has no gaps of its own."""
+        own = Path(self._dataset.file.filename)
+        named = own if source.file_name == "." else Path(source.file_name)
+        for path in (own.parent / named, own.parent / named.name, named):
+            with suppress(OSError, KeyError), open_hdf5(path) as file:
+                dataset = file[source.dset_name]
+                if self._depth < MAX_DEPTH:
+                    inner = Gaps(dataset, self._depth + 1)
+                    self._fills |= inner._fills
+                    if inner._is_allocated and _is_large_enough(dataset, source):
+                        return True
+                break
+        warn_once(
+            str(own),
+            f"{source.dset_name} in {named} is missing or incomplete, so the cells that it should "
+            f"give to {self._dataset.name} are invalid",
+        )
+        return False
+
+
+def _is_large_enough(dataset: Any, source: Any) -> bool:
+    selection = source.src_space
+    if selection.get_select_type() != h5py.h5s.SEL_HYPERSLABS:
+        return bool(dataset.size >= source.vspace.get_select_npoints())
+    ends = zip(selection.get_select_bounds()[1], dataset.shape, strict=True)
+    return all(last < length or last >= h5py.h5s.UNLIMITED - 1 for last, length in ends)
+
+
+def _selected(selection: Any, where: tuple[slice, ...]) -> Iterator[Any]:
+    """Yield indices of the cells at `where` that belong to an HDF5 selection."""
+    if selection.get_select_type() == h5py.h5s.SEL_ALL:
+        yield ...
+        return
+    if selection.get_select_type() != h5py.h5s.SEL_HYPERSLABS:
+        return
+    axes = [np.arange(part.start, part.stop) for part in where]
+    if selection.is_regular_hyperslab():
+        yield np.ix_(*map(_in_blocks, axes, *selection.get_regular_hyperslab()))
+        return
+    for first, last in selection.get_select_hyper_blocklist():
+        yield np.ix_(*((a <= at) & (at <= b) for at, a, b in zip(axes, first, last, strict=False)))
+
+
+def _in_blocks(at: Array, start: int, stride: int, count: int, block: int) -> Array:
+    number, inside = np.divmod(at - start, stride) if count > 1 else (0, at - start)
+    return np.asarray((at >= start) & (number < count) & (inside < block))

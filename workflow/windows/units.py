@@ -1,0 +1,53 @@
+"""Interpret the units that files give as text, with Pint."""
+
+from __future__ import annotations
+
+import math
+import re
+from functools import cache, lru_cache
+from typing import Any
+
+SPELLINGS = {  # of the CF conventions, and what Pint calls them
+    r"(?i)\bdeg(?:rees?)?[ _.]*c(?:elsius)?\b|\bcelsius\b": "degC",
+    r"(?i)\bdeg(?:rees?)?[ _.]*k(?:elvin)?\b|\bkelvin\b": "K",
+    r"(?i)\bdegrees?_?(?:north|east|n|e)\b": "degree",
+    r"(?<=[A-Za-z])(?<!\d[eE])(-?\d)": r"^\1",
+    r"\.(?=[A-Za-z])(?![eE]-?\d)": " ",
+}
+MAX_LENGTH = 80  # of a text that may be a unit
+
+
+@lru_cache(maxsize=1024)
+def same_unit(first: str, second: str) -> bool:
+    """Return whether two texts are spellings of one unit, such as "m/s" and "m s-1"."""
+    if first == second:
+        return True
+    one, other = _in_base_units(first), _in_base_units(second)
+    if one is None or other is None:
+        return first.casefold() == second.casefold()
+    return bool(one.units == other.units) and math.isclose(one.magnitude, other.magnitude)
+
+
+def seconds_in(unit: str) -> float | None:
+    """Return the length of a unit of time, such as "0.5 ps", or None if it is none."""
+    quantity = _in_base_units(unit)
+    return float(quantity.magnitude) if quantity is not None and quantity.check("[time]") else None
+
+
+def _in_base_units(text: str) -> Any:
+    if len(text) > MAX_LENGTH:
+        return None
+    for spelling, replacement in SPELLINGS.items():
+        text = re.sub(spelling, replacement, text)
+    registry = _registry()
+    try:
+        return registry.Quantity(text).to_base_units()
+    except Exception:  # Pint's parser raises many types
+        return None
+
+
+@cache
+def _registry() -> Any:
+    import pint  # takes half a second, and most runs never need it
+
+    return pint.UnitRegistry()
