@@ -59,7 +59,7 @@ class Agent:
         secret: The run's key, in hexadecimal.
         interfaces: Further interfaces to watch.
         parent: Exit as soon as this process is no longer the parent.
-        rocknet: A classifier from `shards.encode_model`, whose features this agent helps compute.
+        rocknet: A classifier from `shards.encode_model`, of which this agent serves a shard.
     """
 
     def __init__(

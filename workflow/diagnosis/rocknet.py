@@ -2,12 +2,11 @@
 
 Each agent's shard has some of the random kernels and their rows of a linear classifier. All shards
 see the series, and exchange only partial logits, so the result is independent of their number.
-During a run the agents compute them; see `workflow.diagnosis.shards`.
+The agents compute and train them; see `workflow.diagnosis.shards` and `rocknet_training`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,7 +16,7 @@ from workflow.diagnosis.window import Window
 from workflow.types import Array
 
 KERNELS, LENGTH, CHANNELS = 1000, 2, 3  # the last two are per kernel
-EPOCHS, BATCH, RATE = 30, 128, 0.05
+RATE = 0.05  # of Adagrad
 
 
 def softmax(logits: Array) -> Array:
@@ -48,32 +47,37 @@ class RockNet:
         return np.tensordot(features, self.weights)
 
     @classmethod
-    def fit(
-        cls, windows: Sequence[Window], labels: Sequence[Array], *, seed: int = 0, agents: int = 4
-    ) -> RockNet:
-        """Train with Adagrad; see `Forest.fit`. A shard needs only the sum of the logits."""
-        rng = np.random.default_rng(seed)
-        series, classes = np.vstack([w.series() for w in windows]), np.concatenate(labels)
-        kept = (classes > 0) | ((classes == 0) & (rng.random(len(classes)) < 0.1))
-        series, targets = series[kept], np.eye(len(CLASSES))[classes[kept]]
-        used = rng.random((KERNELS, series.shape[1], 1)).argsort(axis=1) < CHANNELS
-        whole = cls(
-            kernels=used * rng.standard_normal((KERNELS, series.shape[1], LENGTH)),
+    def untrained(cls, channels: int, rng: np.random.Generator) -> RockNet:
+        """Return random kernels for series of so many channels, and weights of zero."""
+        used = rng.random((KERNELS, channels, 1)).argsort(axis=1) < CHANNELS
+        return cls(
+            kernels=used * rng.standard_normal((KERNELS, channels, LENGTH)),
             biases=rng.uniform(-2, 0.5, KERNELS),
             weights=np.zeros((KERNELS, 2, len(CLASSES))),
         )
-        shards = [(s, s.features(series), np.zeros_like(s.weights)) for s in whole.shards(agents)]
-        for _ in range(EPOCHS):
-            for batch in np.array_split(rng.permutation(len(series)), 1 + len(series) // BATCH):
-                logits = np.sum([shard.logits(own[batch]) for shard, own, _ in shards], axis=0)
-                error = (softmax(logits) - targets[batch]) / len(batch)
-                for shard, own, squares in shards:
-                    gradient = np.tensordot(own[batch], error, (0, 0))
-                    squares += gradient**2
-                    shard.weights[:] -= RATE * gradient / np.sqrt(squares + 1e-4)
-        return whole
 
     def states(self, window: Window) -> Array:
         series, hosts = window.series(), max(1, int(window.is_interface.sum()))
         partial = [shard.logits(shard.features(series)) for shard in self.shards(hosts)]
         return np.asarray(softmax(np.sum(partial, axis=0))[window.pairs[:, 0]])
+
+
+class ShardTrainer:
+    """Trains the weights of `shard` in place with Adagrad, on series (rows, channels, times)."""
+
+    def __init__(self, shard: RockNet, series: Array) -> None:
+        self._shard = shard
+        self._features = shard.features(series)
+        self._batch = self._features[:0]
+        self._squares = np.zeros_like(shard.weights)
+
+    def logits(self, rows: Array) -> Array:
+        """Begin a step on these rows, and return their partial logits (rows, CLASSES)."""
+        self._batch = self._features[rows]
+        return self._shard.logits(self._batch)
+
+    def update(self, error: Array) -> None:
+        """End the step, given the loss's gradient with respect to the summed logits."""
+        gradient = np.tensordot(self._batch, error, (0, 0))
+        self._squares += gradient**2
+        self._shard.weights[:] -= RATE * gradient / np.sqrt(self._squares + 1e-4)

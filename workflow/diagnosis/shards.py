@@ -16,12 +16,13 @@ from typing import Any
 import numpy as np
 
 from workflow.diagnosis.channel import Channel
-from workflow.diagnosis.rocknet import RockNet, softmax
+from workflow.diagnosis.rocknet import RockNet, ShardTrainer, softmax
 from workflow.diagnosis.window import Window
 from workflow.types import Array
 
 AGENTS = 8  # that share the kernels; each receives the whole series
 NODES_PER_REQUEST = 32  # nodes per datagram
+KERNELS_PER_REPLY = 200  # whose weights fit into a datagram
 REPLY_TIMEOUT_S = 0.2
 
 Endpoint = tuple[str, int]
@@ -45,13 +46,48 @@ def encode_model(model: RockNet) -> dict[str, Any]:
 
 
 def serve_shards(channel: Channel, encoded: Mapping[str, Any]) -> None:
-    """Answer the requests of `AgentRockNet` forever. Run this in a thread of an agent."""
-    model = RockNet(**{name: decode_array(values) for name, values in encoded.items()})
+    """Answer `AgentRockNet` and `AgentTrainer` forever. Run this in a thread of an agent."""
+    model = RockNet(**{name: decode_array(values).copy() for name, values in encoded.items()})
+    training = _TrainingServer()
     while True:
         for request, sender in channel.receive(wait_s=None):
             shard = model.shards(request["shards"])[request["shard"]]
+            if "train" in request:
+                channel.send(training.answer(request, shard), sender)
+                continue
             logits = shard.logits(shard.features(decode_array(request["series"])))
             channel.send({"id": request["id"], "logits": encode_array(logits)}, sender)
+
+
+class _TrainingServer:
+    """An agent's side of `workflow.diagnosis.rocknet_training`."""
+
+    def __init__(self) -> None:
+        self._series: list[Array] = []
+        self._trainer: ShardTrainer | None = None
+        self._reply: dict[str, Any] = {"id": -1}
+
+    def answer(self, request: Mapping[str, Any], shard: RockNet) -> Mapping[str, Any]:
+        """Return the reply to the newest request. A repeated or late one has no effect."""
+        if request["id"] > self._reply["id"]:
+            result = self._execute(request["train"], decode_array(request["values"]), shard)
+            encoded = encode_array(result)
+            self._reply = {"id": request["id"], "shard": request["shard"], "values": encoded}
+        return self._reply
+
+    def _execute(self, operation: str, values: Array, shard: RockNet) -> Array:
+        if operation == "series":
+            self._series.append(values)
+            return np.empty(0)
+        if operation == "weights":
+            return shard.weights[int(values) :][:KERNELS_PER_REPLY]
+        if self._trainer is None:
+            self._trainer = ShardTrainer(shard, np.vstack(self._series))
+            self._series.clear()
+        if operation == "logits":
+            return self._trainer.logits(values)
+        self._trainer.update(values)
+        return np.empty(0)
 
 
 class AgentRockNet:

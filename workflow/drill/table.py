@@ -16,8 +16,9 @@ import numpy as np
 from workflow.diagnosis.features import FACT_S, SNAPSHOTS, Featurizer
 from workflow.diagnosis.forest import Forest
 from workflow.diagnosis.kinds import CLASSES, KINDS
-from workflow.diagnosis.models import BACKENDS, DATA, LAYOUT
+from workflow.diagnosis.models import DATA, LAYOUT
 from workflow.diagnosis.rocknet import RockNet
+from workflow.diagnosis.rocknet_training import train_rocknet
 from workflow.diagnosis.store import TelemetryReader
 from workflow.diagnosis.window import HISTORY, STEPS, Feature, Window, to_levels
 from workflow.drill.record import read_record
@@ -86,7 +87,8 @@ def _switch_levels(samples: Sequence[Any], window: Window) -> Array:
 def train(recordings: Sequence[Recording], backend: str = "forest") -> Forest | RockNet:
     """Train a classifier on all windows of the recordings."""
     windows = [window for recording in recordings for window in recording.windows]
-    return BACKENDS[backend].fit(windows, [r.labels(w) for r in recordings for w in r.windows])
+    labels = [r.labels(w) for r in recordings for w in r.windows]
+    return train_rocknet(windows, labels) if backend == "rocknet" else Forest.fit(windows, labels)
 
 
 def save_table(recordings: Sequence[Recording], file: Path) -> None:

@@ -8,7 +8,7 @@ from workflow.diagnosis.forest import Forest, grow
 from workflow.diagnosis.graph import walk
 from workflow.diagnosis.kinds import CLASSES
 from workflow.diagnosis.models import load_classifier, save_classifier
-from workflow.diagnosis.rocknet import RockNet
+from workflow.diagnosis.rocknet_training import train_rocknet
 from workflow.drill.table import load_table, train
 from workflow.errors import ConfigError
 
@@ -46,10 +46,10 @@ def test_saved_trees_predict_what_scikit_learn_does(few, tmp_path):
     np.testing.assert_allclose(ours[:, fitted.classes_], fitted.predict_proba(rows), atol=0.005)
 
 
+@pytest.mark.slow
 def test_rocknet_does_not_depend_on_the_number_of_agents(few, tmp_path):
-    alone, *split = (RockNet.fit(*few, agents=agents) for agents in (1, 2, 5))
-    for other in split:
-        np.testing.assert_allclose(other.weights, alone.weights, atol=1e-8)
+    alone, split = (train_rocknet(*few, agents=agents) for agents in (1, 3))
+    np.testing.assert_allclose(split.weights, alone.weights, atol=1e-8)
     shard, series = alone.shards(5)[0], few[0][-1].series()
     assert len(shard.kernels) == len(alone.kernels) / 5
     assert shard.logits(shard.features(series)).shape == (len(series), len(CLASSES))
