@@ -7,12 +7,17 @@ from torch import Tensor, nn
 
 from workflow.errors import ConfigError
 
+LAYERS = 2
+CHUNK = 2**14  # edges or nodes at a time on a CPU, whose cache then holds the messages
+GPU_CHUNK = 2**20
+
 
 class GraphNetwork(nn.Module):
     """Predict the next node values as the latest ones plus a correction, which starts at zero.
 
     Messages depend on the differences of features and positions along an edge. The unit of length
-    is the mesh's mean edge length.
+    is the mesh's mean edge length. Without gradients, a large mesh is computed in chunks, so that
+    memory is needed only for the nodes' features of one sample.
 
     Args:
         channels: Channels of one frame, and of the output.
@@ -33,7 +38,7 @@ class GraphNetwork(nn.Module):
         extra_channels: int = 0,
         dimensions: int = 3,
         width: int = 32,
-        layers: int = 2,
+        layers: int = LAYERS,
     ) -> None:
         super().__init__()
         if min(channels, history, dimensions, width, layers) < 1 or extra_channels < 0:
@@ -46,31 +51,80 @@ class GraphNetwork(nn.Module):
         for parameter in self.last.parameters():
             nn.init.zeros_(parameter)
 
-    def forward(self, values: Tensor, positions: Tensor, edges: Tensor) -> Tensor:
+    def forward(
+        self, values: Tensor, positions: Tensor, edges: Tensor, edge_length: Tensor | None = None
+    ) -> Tensor:
         """Return (batch, channels, nodes).
 
         Args:
             values: (batch, input channels, nodes).
             positions: (batch, dimensions, nodes).
             edges: (batch, 2, edges) node indices.
+            edge_length: (batch, 1), the mean of the whole mesh if this is only a part of it.
         """
+        chunk = CHUNK if values.is_cpu else GPU_CHUNK
+        is_recorded = torch.is_grad_enabled() or torch.compiler.is_compiling()
+        if is_recorded or edge_length is not None or edges.shape[-1] <= chunk:
+            correction = self._at_once(values.mT, positions.mT, edges, edge_length).mT
+        else:
+            samples = zip(values.mT, positions.mT, edges, strict=True)
+            correction = torch.stack([self._in_chunks(*sample, chunk).T for sample in samples])
+        return values[:, self._latest] + correction if self.adds_input else correction
+
+    def _at_once(
+        self, values: Tensor, positions: Tensor, edges: Tensor, edge_length: Tensor | None
+    ) -> Tensor:
+        """Return the correction. Values, positions and the result are (batch, nodes, ...)."""
         source, target = (ends[..., None] for ends in edges.long().unbind(1))
 
         def along_edges(nodes: Tensor) -> Tensor:
             size = (-1, -1, nodes.shape[-1])
             return nodes.gather(1, source.expand(size)) - nodes.gather(1, target.expand(size))
 
-        vectors = along_edges(positions.mT)
+        vectors = along_edges(positions)
         lengths = vectors.norm(dim=-1, keepdim=True)
-        geometry = torch.cat([vectors, lengths], dim=-1) / lengths.mean(dim=1, keepdim=True)
-        x = self.first(values.mT)
-        degrees = torch.zeros_like(x[..., :1]).scatter_add(1, target, torch.ones_like(lengths))
+        unit = lengths.mean(dim=1) if edge_length is None else edge_length
+        geometry = torch.cat([vectors, lengths], dim=-1) / unit[:, None]
+        x = self.first(values)
+        degrees = torch.zeros_like(positions[..., :1])
+        degrees = degrees.scatter_add(1, target, torch.ones_like(lengths))
         for message, update in zip(self.messages, self.updates, strict=True):
             sent = message(torch.cat([along_edges(x), geometry], dim=-1))
             received = torch.zeros_like(x).scatter_add(1, target.expand_as(sent), sent)
             x = x + update(torch.cat([x, received / degrees.clamp(min=1)], dim=-1))
-        correction: Tensor = self.last(x).mT
-        return values[:, self._latest] + correction if self.adds_input else correction
+        correction: Tensor = self.last(x)
+        return correction
+
+    def _in_chunks(self, values: Tensor, positions: Tensor, edges: Tensor, chunk: int) -> Tensor:
+        """Like `_at_once` for one sample. All chunks finish a layer before the next one begins."""
+        parts = torch.split(edges.long(), chunk, dim=1)
+        positions = positions.contiguous()
+
+        def along_edges(nodes: Tensor, part: Tensor) -> Tensor:
+            return nodes.index_select(0, part[0]) - nodes.index_select(0, part[1])
+
+        degrees = torch.zeros_like(positions[:, 0])
+        sums = []
+        for part in parts:
+            lengths = along_edges(positions, part).norm(dim=-1)
+            degrees.index_add_(0, part[1], torch.ones_like(lengths))
+            sums.append(lengths.sum())
+        unit = torch.stack(sums).sum() / edges.shape[1]
+        x = self.first(values)
+        received = torch.empty_like(x)
+        for message, update in zip(self.messages, self.updates, strict=True):
+            received.zero_()
+            for part in parts:
+                vectors = along_edges(positions, part)
+                geometry = torch.cat([vectors, vectors.norm(dim=-1, keepdim=True)], dim=-1) / unit
+                sent = message(torch.cat([along_edges(x, part), geometry], dim=-1))
+                received.index_add_(0, part[1], sent)
+            received /= degrees.clamp(min=1)[:, None]
+            for first in range(0, len(x), chunk):
+                nodes = slice(first, first + chunk)
+                x[nodes] += update(torch.cat([x[nodes], received[nodes]], dim=-1))
+        correction: Tensor = self.last(x)
+        return correction
 
 
 def _mlp(inputs: int, width: int) -> nn.Module:

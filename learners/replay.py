@@ -36,6 +36,7 @@ from workflow.protocols import BatchLoss, Normaliser
 from workflow.ragged import SHAPES, split
 from workflow.recipes import BatchRecipe, RawSamples
 from workflow.stored import LOST
+from workflow.transform_abilities import Sampler
 from workflow.types import Array, Batch, Key, Sample
 
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
@@ -63,6 +64,7 @@ class Shard:
         folder: Where samples beyond `memory_bytes` are stored.
         digests: Whether to include the batch digest in each manifest.
         ragged: Whether samples may differ in size and type; see `workflow.ragged`.
+        sampler: Builds the batches from parts of the samples, such as subgraphs.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Shard:
         folder: Path | None = None,
         digests: bool = False,
         ragged: bool = False,
+        sampler: Sampler | None = None,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
@@ -106,6 +109,7 @@ class Shard:
         self._replayed = int(rows * replayed + 1e-9)  # reservoir samples per batch
         self._fraction = replayed
         self._ragged = ragged
+        self._sampler = sampler
         self._keep = keep
         self._draw = draw
         self._evict = evict
@@ -338,7 +342,9 @@ class Shard:
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
         names = self._names if len(slots) else ()
         store = self._store
-        if isinstance(store, ReferenceStore):
+        if self._sampler is not None and store is not None and len(slots):
+            arrays = self._sampler(store.stacked(slots), moments, rng)
+        elif isinstance(store, ReferenceStore):
             arrays = store.stacked(slots)
         else:
             arrays = {name: self._stacked(name, slots, moments) for name in names}
@@ -362,7 +368,7 @@ class Shard:
             "from_now": from_now,
             "bytes": sum(array.nbytes for array in arrays.values()),
         }
-        if isinstance(store, ReferenceStore):
+        if isinstance(store, ReferenceStore) and self._sampler is None:
             raw = RawSamples(arrays, self._normaliser, moments)
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
             if store.by_reference and not self._digests:

@@ -23,10 +23,11 @@ from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
 from learners.data.unrolling import TrainingRollout, mean_over_steps
-from learners.graph_network import GraphNetwork
+from learners.graph_network import LAYERS, GraphNetwork
 from learners.networks import checked_terms, infer, seeded_rng
 from learners.runtime.compiled import unwrap_compiled
 from learners.unet import UNet
+from workflow.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
 from workflow.windows.rollout import latest_frame
@@ -134,6 +135,18 @@ class Supervised:
             return {}
         return {self._context_parameter: LossContext(arrays, target=self.target, training=training)}
 
+    def message_hops(self) -> int:
+        """Return the network's layers; raise ConfigError unless it can train on subgraphs."""
+        if self.network.target is not GraphNetwork:
+            raise ConfigError(
+                "Graph.seeds needs the network learners.graph_network:GraphNetwork. It is unknown "
+                f"which nodes the outputs of '{self.network.use}' depend on."
+            )
+        if self.collate or self.needs_context:
+            raise ConfigError("Graph.seeds cannot be combined with collate or a loss's context.")
+        layers: int = self.network.arguments.get("layers", LAYERS)
+        return layers
+
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""
         network: nn.Module = self.network()
@@ -182,6 +195,8 @@ class Supervised:
             encoded = with_memory(arrays[INPUT], channels=channel_count(network), **sizes)
             arrays = {**arrays, INPUT: encoded}
         inputs = [arrays[name] for name in self.inputs]
+        if not self.collate and EDGE_LENGTH in arrays:
+            inputs.append(arrays[EDGE_LENGTH].to(inputs[0].device, non_blocking=True))
         if self.autocast:
             with torch.autocast(inputs[0].device.type, torch.bfloat16):
                 output = network(*inputs)
@@ -207,7 +222,9 @@ class Supervised:
         valid = arrays.get(self.target + VALID) if isinstance(arrays, Mapping) else None
         keywords = self._loss_keywords(arrays, training=generator is not None)
         output = self.predict(network, arrays)[self.target]
-        return self._terms(network, output, arrays[self.target], valid, keywords)
+        return self._terms(
+            network, *_on_seeds(arrays, output, arrays[self.target], valid), keywords
+        )
 
     def _rollout_losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
@@ -253,11 +270,12 @@ class Supervised:
                 scale = change_scale(network, target)
                 predicted_change = (output - latest) / scale
                 true_change = (target - latest) / scale
-                terms = self._terms(network, predicted_change, true_change, valid, {})
+                compared = _on_seeds(now, predicted_change, true_change, valid)
+                terms = self._terms(network, *compared, {})
             else:
                 keywords = self._loss_keywords(now, training=training)
                 output = self.predict(network, now)[TARGET]
-                terms = self._terms(network, output, target, valid, keywords)
+                terms = self._terms(network, *_on_seeds(now, output, target, valid), keywords)
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
                 rollout.advance(output)
@@ -325,6 +343,16 @@ class Supervised:
                 f"learners.model.network: '{self.network.use}' returned shape "
                 f"{tuple(output.shape)}, but '{self.target}' has shape {tuple(target.shape)}."
             )
+
+
+def _on_seeds(
+    arrays: object, output: Tensor, target: Tensor, valid: Tensor | None
+) -> tuple[Tensor, Tensor, Tensor | None]:
+    """Keep only the seed nodes if `arrays` is a batch of subgraphs."""
+    if not (isinstance(arrays, Mapping) and SEEDS in arrays):
+        return output, target, valid
+    seeds = (..., slice(arrays[SEEDS].shape[-1]))
+    return output[seeds], target[seeds], None if valid is None else valid[seeds]
 
 
 def _normal_like(frames: Tensor, generator: torch.Generator) -> Tensor:

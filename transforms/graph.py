@@ -11,9 +11,12 @@ import numpy as np
 from transforms import meshes
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import autoregressive_stage
+from transforms.neighbourhoods import EDGES, POSITIONS, NeighbourhoodSampler
 from transforms.normalise import Float64, Moments
 from workflow.errors import ConfigError
-from workflow.protocols import Transform
+from workflow.model_abilities import ModelAttributes
+from workflow.protocols import Normaliser, Transform
+from workflow.transform_abilities import PassesMessages, Sampler, supports
 from workflow.types import Array, Frame
 
 MAX_NODES = 2**24  # float32 holds larger integers only approximately
@@ -28,16 +31,53 @@ class Graph:
 
     Attributes:
         points: A table of `source.layout.points` that has cells.
+        seeds: Train on so many random nodes of each sample and their neighbourhoods, instead of on
+            the whole mesh. Later stages then receive both arrays as float32.
     """
 
     points: str = "mesh"
+    seeds: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.seeds is not None and self.seeds < 1:
+            raise ConfigError(f"Graph.seeds must be at least 1, got {self.seeds}.")
 
     def needs(self) -> tuple[str, ...]:
         edges = f"{self.points}_edges"
         return f"{self.points}/position", f"{edges}/source", f"{edges}/target"
 
     def makes(self) -> Mapping[str, None]:
-        return {"positions": None, "edges": None}
+        return {POSITIONS: None, EDGES: None}
+
+    def repeated_arrays(self) -> tuple[str, ...]:
+        return (POSITIONS, EDGES) if self.seeds else ()
+
+    def batch_sampler(self, model: object, normaliser: Normaliser | None) -> Sampler | None:
+        """Return the sampler for `seeds`. Raise ConfigError if its outputs could be inexact."""
+        if self.seeds is None:
+            return None
+        attributes = ModelAttributes(model)
+        inputs = attributes.inputs or ()
+        target = attributes.target
+        takes_graph = inputs[1:] == (POSITIONS, EDGES) and target not in inputs
+        if not (supports(model, PassesMessages) and takes_graph):
+            raise ConfigError(
+                "Graph.seeds needs the model learners.supervised:Supervised, with inputs: [input, "
+                "positions, edges] and another array as the target."
+            )
+        if normaliser is not None and (
+            type(normaliser) is not GraphNormaliser or normaliser.arrays is not None
+        ):
+            raise ConfigError(
+                "Graph.seeds needs GraphNormaliser for all arrays. Remove transforms.normaliser."
+            )
+        return NeighbourhoodSampler(
+            seeds=self.seeds,
+            hops=model.message_hops(),
+            values=inputs[0],
+            target=target,
+            normaliser=normaliser,
+        )
 
     def defaults(self, chain: Sequence[Transform]) -> dict[str, Any]:
         step = autoregressive_stage(chain)
@@ -52,8 +92,12 @@ class Graph:
         if nodes > MAX_NODES:
             raise ConfigError(f"Graph takes at most {MAX_NODES} nodes, got {nodes}.")
         position, *ends = self.needs()
-        axes = np.stack([frame.arrays[path] for path in meshes.components(frame, [position])])
-        made = {"positions": axes, "edges": np.stack([frame.arrays[end] for end in ends])}
+        records = {POSITIONS: meshes.components(frame, [position]), EDGES: ends}
+        dtype = np.float32 if self.seeds else None  # a later conversion would copy the stored mesh
+        made = {
+            name: np.stack([frame.arrays[path] for path in paths], dtype=dtype)
+            for name, paths in records.items()
+        }
         return replace(frame, arrays={**frame.arrays, **made})
 
 
@@ -63,9 +107,9 @@ class GraphNormaliser(ChannelNormaliser):
 
     def scale(self, name: str, stacked: Array, moments: Moments) -> tuple[Float64, Float64]:
         mean, std = super().scale(name, stacked, moments)
-        if name == "edges":
+        if name == EDGES:
             return np.zeros_like(mean), np.ones_like(std)
-        if name == "positions":
+        if name == POSITIONS:
             variance = np.max(moments[f"{name}/m2"] / moments[f"{name}/count"])
             return mean, np.full_like(std, np.sqrt(variance) or 1.0)
         return mean, std

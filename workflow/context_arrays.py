@@ -8,6 +8,8 @@ replay, validation, votes and checkpoints like all others, but they are never no
     a learner adds         STEP
 
 In a sample, each is a float64 vector, after any axis of unrolled steps. NaN is an unknown value.
+
+A batch of subgraphs has only SEEDS and EDGE_LENGTH; see `transforms.neighbourhoods`.
 """
 
 from __future__ import annotations
@@ -32,6 +34,8 @@ PARAMETER = f"{PREFIX}parameter:"
 MEAN = f"{PREFIX}mean:"
 STD = f"{PREFIX}std:"
 STEP = f"{PREFIX}step"
+SEEDS = f"{PREFIX}seeds"  # (samples, seeds): which nodes of the mesh a subgraph's first ones are
+EDGE_LENGTH = f"{PREFIX}edge_length"  # (samples, 1): the whole mesh's mean, normalised
 
 T = TypeVar("T")
 

@@ -23,6 +23,7 @@ Array = NDArray[Any]
 
 LARGE_BYTES = 2**17  # below this, a reference costs more than a copy
 LOST = "its frames were lost with their machine"  # why a sample was not trained on
+ID_DIGITS = 24  # hexadecimal, of a piece
 BLOCK = 2**16  # float64 values that stay in the cache
 
 
@@ -69,7 +70,7 @@ class Piece(NamedTuple):
     """One C-ordered array in a source.
 
     Attributes:
-        id: Unique among all runs, and kept in checkpoints.
+        id: Identifies its values among all runs, and is kept in checkpoints.
         shape: Its shape.
         source: Where the values are.
         non_finite: How many of them are NaN or infinite.
@@ -184,14 +185,15 @@ def fetched(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return {name: np.asarray(array) for name, array in arrays.items()}
 
 
-def in_memory(array: Array | StoredArray, *, measured: bool = False) -> StoredArray:
+def in_memory(array: Array | StoredArray, *, measured: bool = False, name: str = "") -> StoredArray:
     """Return an ordinary array as one local piece, and a stored array as it is.
 
     A new piece that is `measured` gets its moments, which saves a pass to count non-finite values.
+    Its ID is random, unless a `name` is given that only pieces with the same values have.
     """
     if isinstance(array, StoredArray):
         return array
-    name = os.urandom(12).hex()
+    name = name or os.urandom(ID_DIGITS // 2).hex()
     values = np.asarray(array, order="C").view()
     values.flags.writeable = False
     moments, finite = _moments(values) if measured else (np.empty(0), False)

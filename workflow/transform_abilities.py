@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, TypeVar
 
+import numpy as np
+
 from workflow.protocols import Normaliser, Transform
 from workflow.ranges import RangeSampling
 from workflow.types import Array, Box, Dropped, Frame
@@ -21,6 +23,10 @@ if TYPE_CHECKING:
 
 Ability = TypeVar("Ability")
 Shape = tuple[int | None, ...] | None  # see `Transform.makes`
+# Makes a normalised batch from raw arrays (samples, ...), the moments and the batch's generator.
+Sampler = Callable[
+    [Mapping[str, Array], Mapping[str, Array], np.random.Generator], dict[str, Array]
+]
 
 
 def supports(plugin: object, ability: Callable[..., Ability]) -> TypeGuard[Ability]:
@@ -100,6 +106,16 @@ class HasFields(Transform, Protocol):
     @property
     def has_fields(self) -> bool:
         """Whether its arrays are fields. They may be float64, and NaN marks their invalid cells."""
+
+
+class RepeatsArrays(Transform, Protocol):
+    def repeated_arrays(self) -> Iterable[str]:
+        """Return the outputs that are often equal in all frames. Equal ones are stored once."""
+
+
+class SamplesBatches(Transform, Protocol):
+    def batch_sampler(self, model: object, normaliser: Normaliser | None) -> Sampler | None:
+        """Return what replay builds batches with, if they hold only a part of each sample."""
 
 
 class DescribesUnits(Transform, Protocol):
@@ -203,6 +219,14 @@ class TakesOwnOutput(Protocol):
     @property
     def input_frames(self) -> int:
         """The frames in a model's input if it is trained on its own predictions, or else 0."""
+
+
+class PassesMessages(Protocol):
+    def message_hops(self) -> int:
+        """Return over how many edges a model's output depends on its input, or raise ConfigError.
+
+        Such a model accepts the batches of `transforms.neighbourhoods`.
+        """
 
 
 class Collates(Protocol):

@@ -130,6 +130,8 @@ class ActorFactory:
             arguments["digests"] = True
         if chains.is_ragged(self._plan.chain):
             arguments["ragged"] = True
+        if self._plan.sampler is not None:
+            arguments["sampler"] = self._plan.sampler
         server = {"make": self._plan.shard, "arguments": arguments}
         return self._executor.start(name, "shard", ShardServer, server)
 

@@ -57,6 +57,7 @@ def build_ingest(
         ordered=_ordered_stages(driver, plan, actors=count),
         stores_frames=stores_frames(plan),
         sample_bytes=packing.sample_bytes(plan.chain),
+        repeated_arrays=len(packing.repeated_arrays(plan.chain)),
     )
 
 

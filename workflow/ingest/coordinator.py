@@ -44,6 +44,7 @@ from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
+from workflow.stored import Source
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
@@ -73,6 +74,7 @@ class IngestCoordinator:
         ordered: The stages from the time window on, if the chain has one.
         stores_frames: Whether large arrays go to the object store; see `packing`.
         sample_bytes: The size of a sample, if the chain determines it.
+        repeated_arrays: How many arrays need a slot of their own; see `packing`.
 
     Attributes:
         readers: The state of each transform actor, by name.
@@ -99,6 +101,7 @@ class IngestCoordinator:
         ordered: OrderedStages | None = None,
         stores_frames: bool = False,
         sample_bytes: int | None = None,
+        repeated_arrays: int = 0,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -112,6 +115,7 @@ class IngestCoordinator:
         self._open_deadline_s = open_deadline_s
         self._describe_producer = describe_producer
         self._packs = shards + 1  # lists of samples in a result
+        self._known_pieces: dict[str, Source] = {}  # see `packing.unpack`
         self.readers: dict[str, ReaderState] = {}
         self.in_flight = InFlight(
             driver.ledger,
@@ -125,6 +129,7 @@ class IngestCoordinator:
             ordered=ordered,
             mover=FrameMover(driver) if stores_frames else None,
             sample_bytes=sample_bytes,
+            repeated_arrays=repeated_arrays,
         )
         self.stream_join = StreamJoin(
             driver,
@@ -453,7 +458,9 @@ class IngestCoordinator:
     def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> tuple[Any, ...]:
         """Journal the events of a result, and return its packs of samples."""
         readers.log_survey(self._journal, result)
-        return packing.unpack(self._executor, result, payloads, self._packs)
+        return packing.unpack(
+            self._executor, result, payloads, self._packs, known=self._known_pieces
+        )
 
     def _log_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
         """Repeat each warning of an actor once, because its own log does not reach the screen."""

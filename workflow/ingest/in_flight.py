@@ -55,6 +55,7 @@ class InFlight:
         ordered: The stages from the time window on, if the chain has one.
         mover: Takes large arrays to their replay shards' nodes. Without it, none are stored.
         sample_bytes: The size of a sample, if the chain determines it.
+        repeated_arrays: How many arrays need a slot of their own; see `packing`.
 
     Attributes:
         ready: The finished iterations, oldest first, until replay takes them.
@@ -83,6 +84,7 @@ class InFlight:
         ordered: OrderedStages | None = None,
         mover: FrameMover | None = None,
         sample_bytes: int | None = None,
+        repeated_arrays: int = 0,
     ) -> None:
         self._ledger = ledger
         self._journal = journal
@@ -96,6 +98,7 @@ class InFlight:
         self.ordered = ordered
         self._mover = mover
         self._sample_bytes = sample_bytes
+        self._repeated_arrays = repeated_arrays
 
         self.outcomes = OutcomeLog(ledger, journal)
         self._pending: dict[int, InFlightIteration] = {}
@@ -208,7 +211,7 @@ class InFlight:
         )
         self._pending[info.number] = iteration
         if self._mover is not None and boxes and (self.joins_streams or info.usable):
-            self.usual_slots = self._slots_for(info)
+            self.usual_slots = self._slots_for(info) + self._repeated_arrays
             iteration.slots_per_box = self.usual_slots / len(boxes)
         self.order.assigned(info.number)
         self._assigned.add(info.number)

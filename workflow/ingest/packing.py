@@ -4,6 +4,9 @@ Small ones travel in one list per replay shard, and one more for validation or t
 The arrays of large ones become objects of their own ("slots"), and the driver receives only their
 descriptions; see `workflow.stored`. Slots are return values of the call, so that they outlive the
 actor. The driver therefore has to choose their number before it knows the result.
+
+An array that tends to repeat, such as a mesh, has a slot of its own and its digest as its ID. If
+the driver has that piece already, it releases the new copy.
 """
 
 from __future__ import annotations
@@ -14,14 +17,17 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow import stored
+from workflow.digests import digest_of
 from workflow.ingest import chain as chains
 from workflow.ingest.messages import Packs, SampleResult
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.stored import StoredArray
+from workflow.transform_abilities import RepeatsArrays, supports
 from workflow.types import Array, Frame, Sample
 
 MIN_PIECE_BYTES = 2**10  # smaller arrays, such as parameters, stay with the description
+KNOWN_PIECES = 8  # of repeated arrays, which the driver keeps to recognise them
 
 
 def sample_bytes(chain: Sequence[Transform]) -> int | None:
@@ -40,6 +46,12 @@ def may_store(chain: Sequence[Transform]) -> bool:
     return not size or size >= stored.LARGE_BYTES
 
 
+def repeated_arrays(chain: Sequence[Transform]) -> list[str]:
+    """Return the names of the arrays that each need a further slot."""
+    stages = (stage for stage in chain if supports(stage, RepeatsArrays))
+    return [name for stage in stages for name in stage.repeated_arrays()]
+
+
 def slots_for(boxes: int, size: int) -> int:
     """Return the number of slots for boxes of `size` bytes in all."""
     return min(boxes, size // stored.LARGE_BYTES)
@@ -50,6 +62,7 @@ class _InSlot:
     """The source of a piece on its way to the driver, which replaces it with the slot's object."""
 
     index: int
+    repeats: bool = False
     spills = False
     shard = None
 
@@ -66,6 +79,7 @@ def pack(
     packs: Packs,
     slots: int,
     measured: Callable[[str, Array], bool] = lambda name, array: False,
+    repeated: Sequence[str] = (),
 ) -> tuple[Any, ...]:
     """Return the values of a call: `result`, one value per pack and one per slot.
 
@@ -74,6 +88,7 @@ def pack(
         packs: Samples or frames, some of whose arrays may be stored already.
         slots: Number of objects that the driver expects.
         measured: Whether to attach channel moments to the array of this name.
+        repeated: The chain's `repeated_arrays`. They take the slots that the items leave.
     """
     items = [item for group in packs for item in group]
     used = _slots_to_use(items, slots)
@@ -83,8 +98,11 @@ def pack(
     sources = [_InSlot(index) for index in range(used)]
     # Consecutive items share a slot, and the slots hold equally many.
     places = (sources[i * used // len(items)] for i in range(len(items)))
+    spare = (_InSlot(index, repeats=True) for index in range(used, slots))
+    own = dict(zip(repeated, spare, strict=False))
     result.stored = [
-        [_move_to_slot(item, next(places), objects, measured) for item in group] for group in packs
+        [_move_to_slot(item, next(places), own, objects, measured) for item in group]
+        for group in packs
     ]
     return (result, *[None] * len(packs), *(arrays or None for arrays in objects))
 
@@ -109,18 +127,20 @@ def _is_new(array: Array | StoredArray) -> bool:
 
 def _move_to_slot(
     item: Sample | Frame,
-    slot: _InSlot,
+    common: _InSlot,
+    own: Mapping[str, _InSlot],
     objects: Sequence[dict[str, Array]],
     measured: Callable[[str, Array], bool],
 ) -> Sample | Frame:
-    """Move an item's local arrays into the object of a slot, and return its description."""
+    """Move an item's local arrays into their `own` or the `common` slot, and describe it."""
     arrays: dict[str, Any] = dict(item.arrays)
     for name, array in item.arrays.items():
         if not _is_new(array):
             continue
-        whole = stored.in_memory(
-            array, measured=not stored.is_stored(array) and measured(name, array)
-        )
+        slot = own.get(name, common)
+        is_plain = not stored.is_stored(array)
+        digest = digest_of({name: array})[: stored.ID_DIGITS] if is_plain and slot.repeats else ""
+        whole = stored.in_memory(array, measured=is_plain and measured(name, array), name=digest)
         pieces = []
         for piece in whole.pieces:
             if not isinstance(piece.source, stored.LocalSource):
@@ -142,6 +162,7 @@ def unpack(
     payloads: Sequence[Any],
     packs: int,
     given: Sequence[Frame] = (),
+    known: dict[str, stored.Source] | None = None,
 ) -> tuple[Any, ...]:
     """Invert `pack` in the driver.
 
@@ -152,6 +173,7 @@ def unpack(
         packs: The number of packs.
         given: The frames that the actor received. Their pieces get the driver's own sources back,
             so that all samples follow when one of these is moved.
+        known: The sources of the latest repeated pieces, by ID. It is updated.
 
     Returns:
         For each pack, a list of items whose large arrays are stored, or a reference to a list.
@@ -171,6 +193,8 @@ def unpack(
         index = piece.source.index
         if index not in slot_sources:
             slot_sources[index] = executor.share(payloads[packs + index])
+        if piece.source.repeats and known is not None:
+            return piece._replace(source=_first_copy(known, piece.id, slot_sources[index]))
         return piece._replace(source=slot_sources[index])
 
     def bind(item: Sample | Frame) -> Sample | Frame:
@@ -181,3 +205,12 @@ def unpack(
         return replace(item, arrays=arrays)
 
     return tuple([bind(item) for item in group] for group in result.stored)
+
+
+def _first_copy(known: dict[str, stored.Source], piece: str, new: stored.Source) -> stored.Source:
+    """Return the source that already holds a piece, unless there is none or it was lost."""
+    earlier = known.pop(piece, None)
+    known[piece] = earlier if earlier is not None and earlier.exists() else new
+    if len(known) > KNOWN_PIECES:
+        del known[next(iter(known))]
+    return known[piece]

@@ -287,7 +287,8 @@ class TransformActor:
             if self._normaliser is not None:
                 result.moments[key] = chains.measure(self._chain, self._normaliser, made)
             packs[request.shards[made.box.index]].append(made)
-        values = packing.pack(result, packs, request.slots, self._needs_moments)
+        repeated = packing.repeated_arrays(self._chain)
+        values = packing.pack(result, packs, request.slots, self._needs_moments, repeated)
         result.compute_s = time.monotonic() - began
         return values
 

@@ -55,6 +55,7 @@ class Sizes:
 
     arrays: Mapping[str, int] | None = None  # bytes of each array of a sample
     read_bytes: int = 0  # of one box
+    sampled_bytes: int = 0  # of one sample in a batch, if the plan has a sampler
     gradient_bytes: int = 0
     state_bytes: int = 0  # weights and optimizer
 
@@ -255,11 +256,16 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
     arrays = {name: np.stack([array] * count) for name, array in sample.arrays.items()}
     if chains.is_ragged(plan.chain):
         arrays = ragged.join([sample.arrays] * count)
-    if (normaliser := plan.normaliser) is None:
-        return RawSamples(arrays, None, {}).gather()
+    normaliser = plan.normaliser
+    moments: Mapping[str, Array] = {}
     with _stage("the normaliser"):
-        moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
-        return RawSamples(arrays, normaliser, moments).gather()
+        if normaliser is not None:
+            moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
+        if plan.sampler is None:
+            return RawSamples(arrays, normaliser, moments).gather()
+    with _stage("the sampling of a batch"):
+        sampler = copy.deepcopy(plan.sampler)  # its caches must not travel with the plan
+        return sampler(arrays, moments, np.random.default_rng(plan.config.seed))
 
 
 def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
@@ -295,6 +301,8 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
     with _stage("validation"):
         learner.evaluate_windows({"check": arrays}, state)
     sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
+    if plan.sampler is not None:
+        sizes.sampled_bytes = sum(array.nbytes for array in arrays.values()) // count
     sizes.gradient_bytes = values.nbytes
     sizes.state_bytes = sum(array.nbytes for array in state.values())
     return batch

@@ -20,7 +20,7 @@ from workflow.driver.factory import stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.ingest.packing import sample_bytes
+from workflow.ingest.packing import repeated_arrays, sample_bytes
 from workflow.runtime import memory
 from workflow.runtime.memory import MIB
 from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
@@ -252,8 +252,10 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     config = plan.config
     boxes = plan.boxes or 1
     sample = sum(sizes.arrays.values())  # bytes
-    batch = config.replay.batch_size * sample  # bytes of a micro-batch
+    batch = config.replay.batch_size * (sizes.sampled_bytes or sample)  # bytes of a micro-batch
     by_reference = stores_frames(plan) and sample >= stored.LARGE_BYTES
+    mesh = sum(sizes.arrays[name] for name in repeated_arrays(plan.chain)) if by_reference else 0
+    sample -= mesh  # which is taken to be static
 
     # Numbers of samples.
     total = boxes * iterations if iterations else math.inf
@@ -285,7 +287,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         in_flight = (config.transforms.prefetch + 1) * new_per_iteration
         if windows:  # the frames of windows that are not complete yet
             in_flight += (windows.length - 1) * windows.stride * read_per_iteration
-        frames = min(kept + in_flight, all_frames)
+        frames = min(kept + in_flight, all_frames) + (config.transforms.prefetch + 1) * mesh
     else:
         replay = in_replay * sample
         in_memory = replay

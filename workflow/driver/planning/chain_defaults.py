@@ -12,7 +12,14 @@ from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.protocols import Normaliser, Transform
-from workflow.transform_abilities import HasDefaults, SharesScale, TakesOwnOutput, supports
+from workflow.transform_abilities import (
+    HasDefaults,
+    Sampler,
+    SamplesBatches,
+    SharesScale,
+    TakesOwnOutput,
+    supports,
+)
 from workflow.windows import TimeWindows
 
 
@@ -117,3 +124,19 @@ def check_rollouts(
         )
     if config.learners.stages is not None:
         raise ConfigError(f"learners.stages cannot be combined with {what}.")
+
+
+def build_sampler(
+    config: Config, model: Any, normaliser: Normaliser | None, chain: Sequence[Transform]
+) -> Sampler | None:
+    """Return what replay builds batches with, if a stage asks for that. Raises ConfigError."""
+    stages = (stage for stage in chain if supports(stage, SamplesBatches))
+    sampler = next(filter(None, (stage.batch_sampler(model, normaliser) for stage in stages)), None)
+    if sampler is None:
+        return None
+    if config.learners.stages is not None:
+        raise ConfigError("learners.stages cannot be combined with Graph.seeds.")
+    shard = plugins.load(config.replay.use, "replay.use")
+    if "sampler" not in (plugins.parameters_of(shard) or ()):
+        raise ConfigError("Graph.seeds needs a replay.use that has the argument 'sampler'.")
+    return sampler

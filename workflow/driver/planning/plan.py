@@ -24,7 +24,12 @@ from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
-from workflow.driver.planning.chain_defaults import build_model, check_rollouts, with_chain_defaults
+from workflow.driver.planning.chain_defaults import (
+    build_model,
+    build_sampler,
+    check_rollouts,
+    with_chain_defaults,
+)
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
     InPlaceLearner,
@@ -58,6 +63,7 @@ from workflow.protocols import (
 from workflow.streams.generator import build_producer
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
+from workflow.transform_abilities import Sampler
 from workflow.types import Array
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
@@ -105,6 +111,7 @@ class Plan:
     records: tuple[str, ...] | None  # of the stream, if known before the start
     moments: Mapping[str, Array] = field(default_factory=dict)  # to start from
     iterations: int | None = None  # of the source or one ensemble member, if known before the start
+    sampler: Sampler | None = None  # builds the batches, if they hold only parts of the samples
 
     @property
     def lag(self) -> int:
@@ -223,6 +230,7 @@ def _plan(config: Config) -> Plan:
     _check_training(config, schema)
     _check_arrays(model, chain)
     check_rollouts(config, model, normaliser, chain)
+    sampler = build_sampler(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")
     _check_average(config, learner)
     check_callbacks(config, learner)
@@ -268,6 +276,7 @@ def _plan(config: Config) -> Plan:
         records=schema.records,
         iterations=schema.iterations,
         moments=moments,
+        sampler=sampler,
     )
 
 

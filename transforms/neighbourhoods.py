@@ -1,0 +1,175 @@
+"""Batches of seed nodes with their neighbourhoods, after SALIENT (arXiv:2110.08450).
+
+A subgraph has all edges along which a message can reach a seed, so a seed's output is the same as
+on the whole mesh. Replay shards build these batches, and read only the nodes that they need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from scipy import sparse
+
+from workflow import stored
+from workflow.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.digests import digest_of
+from workflow.errors import ConfigError
+from workflow.transform_abilities import HasScale
+from workflow.types import Array
+
+POSITIONS = "positions"
+EDGES = "edges"
+KEPT_INDICES = 4  # one for each connectivity
+KEPT_LENGTHS = 2**16  # a moving mesh has one for each sample
+
+T = TypeVar("T")
+
+
+class Subgraph(NamedTuple):
+    """The mesh's `nodes`, seeds first, and `edges` (2, edges) as indices into those."""
+
+    nodes: Array
+    edges: Array
+
+
+def incoming_edges(edges: Array, nodes: int) -> Any:
+    """Return a sparse matrix (nodes, edges) that has each edge's source in its target's row."""
+    source, target = np.asarray(edges, np.int32)
+    columns = np.arange(len(source), dtype=np.int32)
+    return sparse.csr_array((source, (target, columns)), shape=(nodes, len(source)))
+
+
+def neighbourhood(incoming: Any, seeds: Array, hops: int) -> Subgraph:
+    """Return all paths of up to `hops` edges to distinct seeds, given the `incoming_edges`."""
+    nodes = frontier = seeds
+    sources = []
+    degrees = []
+    for _ in range(hops):
+        rows = incoming[frontier]
+        sources.append(rows.data)
+        degrees.append(np.diff(rows.indptr))
+        reached, _ = np.unique(rows.data, return_counts=True)  # sorts, which beats hashing here
+        frontier = np.setdiff1d(reached, nodes, assume_unique=True)
+        nodes = np.concatenate([nodes, frontier])
+    order = np.argsort(nodes)
+    source = order[np.searchsorted(nodes[order], np.concatenate(sources))]
+    target = np.repeat(np.arange(len(nodes) - len(frontier)), np.concatenate(degrees))
+    return Subgraph(nodes, np.stack([source, target]))
+
+
+class NeighbourhoodSampler:
+    """Cuts one subgraph from each sample of a batch; see `transforms.graph.Graph`.
+
+    Args:
+        seeds: Seed nodes per sample. On a smaller mesh, all nodes are seeds.
+        hops: Rounds of message passing in the network.
+        values: Name of the network's input (channels, nodes).
+        target: Name of the array to predict (channels, nodes).
+        normaliser: If given, it scales by channel, and all axes of the positions alike.
+    """
+
+    def __init__(
+        self, *, seeds: int, hops: int, values: str, target: str, normaliser: HasScale | None
+    ) -> None:
+        self._seeds = seeds
+        self._hops = hops
+        self._values = values
+        self._target = target
+        self._normaliser = normaliser
+        self._indices: dict[str, Any] = {}
+        self._lengths: dict[str, float] = {}
+
+    def __call__(
+        self, raw: Mapping[str, Array], moments: Mapping[str, Array], rng: np.random.Generator
+    ) -> dict[str, Array]:
+        """Return the normalised batch for raw arrays (samples, ...), which may be stored.
+
+        Subgraphs are padded with unconnected nodes, and with loops on the last of these. The target
+        is NaN except on the seeds. `SEEDS` and `EDGE_LENGTH` are added.
+
+        Raises:
+            ConfigError: An array does not have a value for each node.
+            PayloadLost: A frame was lost with its machine.
+        """
+        size = raw[POSITIONS].shape[-1]
+        seeds = min(self._seeds, size)
+        graphs = []
+        lengths = []
+        for positions, edges in zip(raw[POSITIONS], raw[EDGES], strict=True):
+            incoming, length = self._mesh(positions, edges)
+            chosen = np.sort(rng.choice(size, seeds, replace=False))
+            graphs.append(neighbourhood(incoming, chosen, self._hops))
+            lengths.append([length])
+        nodes, edges = _padded(graphs)
+        batch = {EDGES: edges, SEEDS: nodes[:, :seeds].copy()}
+        for name in (self._values, self._target, POSITIONS):
+            if raw[name].shape[2:] != (size,):
+                raise ConfigError(
+                    f"Graph.seeds needs '{name}' of shape (channels, {size} nodes), got "
+                    f"{raw[name].shape[1:]}."
+                )
+            values = np.stack([*map(_at_nodes, raw[name], nodes)])
+            if self._normaliser is not None:
+                values = self._normaliser.normalise(name, values, moments)
+            batch[name] = np.ascontiguousarray(values, np.float32)
+        batch[self._target][..., seeds:] = np.nan
+        unit = 1.0
+        if self._normaliser is not None:
+            unit = self._normaliser.scale(POSITIONS, batch[POSITIONS], moments)[1].flat[0]
+        return batch | {EDGE_LENGTH: np.divide(lengths, unit).astype(np.float32)}
+
+    def _mesh(self, positions: Array, edges: Array) -> tuple[Any, float]:
+        """Return a mesh's `incoming_edges` and mean edge length, computing each only once."""
+        key = _identity(edges)
+        index = partial(incoming_edges, edges, positions.shape[-1])
+        measure = partial(_mean_length, positions, edges)
+        return (
+            _cached(self._indices, key, index, KEPT_INDICES),
+            _cached(self._lengths, key + _identity(positions), measure, KEPT_LENGTHS),
+        )
+
+
+def _padded(graphs: list[Subgraph]) -> tuple[Array, Array]:
+    """Stack subgraphs into nodes (samples, nodes) and edges (samples, 2, edges)."""
+    last = max(len(graph.nodes) for graph in graphs)
+    most_edges = max(graph.edges.shape[1] for graph in graphs)
+    nodes = np.zeros((len(graphs), last + 1), np.int64)
+    edges = np.full((len(graphs), 2, most_edges), last, np.float32)
+    for row, graph in enumerate(graphs):
+        nodes[row, : len(graph.nodes)] = graph.nodes
+        edges[row, :, : graph.edges.shape[1]] = graph.edges
+    return nodes, edges
+
+
+def _at_nodes(array: Array | stored.StoredArray, nodes: Array) -> Array:
+    """Return `array[:, nodes]`, without joining the pieces of a stored array first."""
+    if not isinstance(array, stored.StoredArray):
+        return array.take(nodes, axis=1)
+    values = stored.fetch(array.pieces)
+    parts = (values[piece.id].reshape(-1, array.shape[1]) for piece in array.pieces)
+    return np.concatenate([part.take(nodes, axis=1) for part in parts])
+
+
+def _mean_length(positions: Array, edges: Array) -> float:
+    source, target = np.asarray(edges, np.int32)
+    squares = np.zeros(len(source))
+    for axis in np.asarray(positions, np.float64):
+        squares += np.square(axis[source] - axis[target])
+    return float(np.sqrt(squares).mean())
+
+
+def _identity(array: Array | stored.StoredArray) -> str:
+    if isinstance(array, stored.StoredArray):
+        return "".join(piece.id for piece in array.pieces)
+    return digest_of({"": array})
+
+
+def _cached(cache: dict[str, T], key: str, compute: Callable[[], T], limit: int) -> T:
+    """Look up or compute a value, and keep the most recently used ones."""
+    cache[key] = cache.pop(key) if key in cache else compute()
+    if len(cache) > limit:
+        del cache[next(iter(cache))]
+    return cache[key]
