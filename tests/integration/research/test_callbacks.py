@@ -14,6 +14,7 @@ from matplotlib.image import imread
 import billow
 from tests.integration.research import kit
 from tests.integration.research.kit import ALPHA, NEXT, config, events, run, write_set
+from workflow.cli.app import main
 from workflow.loggers import processes
 from workflow.page.reader import read_page
 from workflow.state.checkpoint import checkpoint_path, inference_weights, read_checkpoint
@@ -131,7 +132,9 @@ def test_numbers_and_images_reach_the_trackers(tmp_path, monkeypatch):
         {"use": "billow.loggers:MLflow", "uri": uri},
         {"use": "billow.loggers:WandB", "offline": True},
     ]
-    run(with_callbacks(pictures) | {"loggers": loggers})
+    settings = billow.load_config(with_callbacks(pictures) | {"loggers": loggers})
+    Path("my.yaml").write_text(settings.model_dump_json(exclude_unset=True))
+    assert main(["run", "my.yaml", "--inline", "--plain", "--out", "run"]) == 0
     client = MlflowClient(uri)
     (tracked,) = client.search_runs([client.get_experiment_by_name("billow").experiment_id])
     assert tracked.data.metrics["callbacks/n"] == 7
@@ -154,6 +157,6 @@ def test_on_ray_with_large_frames_a_context_and_a_resume(ray_session):
     whole = run(settings, "learners.count=2", out="whole")
     run(settings, "learners.count=2", "limits.max_steps=8", inline=False)
     resumed = billow.resume("run", "limits.max_steps=null").summary
-    assert resumed["training_steps"] == 20
+    assert (events("callback/failed"), resumed["training_steps"]) == ([], 20)
     assert [resumed[k] == whole[k] for k in ("weights_digest", "best")] == [True, True]
     check_weights()

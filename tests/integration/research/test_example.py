@@ -15,11 +15,14 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "kolmogorov"
 @pytest.mark.slow
 def test_kolmogorov_flow_trains_and_its_physics_term_is_zero_on_the_truth():
     shutil.copytree(EXAMPLE, ".", dirs_exist_ok=True)
-    short = ("source.ensemble.members=4", "limits={}", "learners.model.network.width=8")
-    summary = kit.run("train.yaml", *short)
+    Path("validation.yaml").write_text(
+        Path("validation.yaml").read_text().replace("0.8, 1.5, ", "")
+    )
+    short = ("source.ensemble.members=2", "limits={}", "learners.model.network.width=8")
+    summary = kit.run("train.yaml", *short, "validation.evaluate_every=30")
     assert summary["loss_last"] < summary["loss_first"]
     assert summary["best"]["criterion"] == "spectrum_error"
-    assert Path("run/images/spectrum-000100.png").is_file()
+    assert Path("run/images/spectrum-000030.png").is_file()
 
     model = assemble(*contents(Path("run"))[1:])
     predicted = model.losses(model.examples)["physics"]

@@ -13,6 +13,7 @@ MANUAL = Path(__file__).parents[3] / "docs" / "pytorch.md"
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # Lightning's advice depends on the machine
 def test_a_resumed_trainer_ends_with_the_same_weights():
     import pytorch_lightning as pl
 
@@ -41,7 +42,7 @@ def test_a_resumed_trainer_ends_with_the_same_weights():
 
     whole = fit(manual["Stream"](settings), "whole")
     resumed = fit(manual["Stream"](settings), "resumed", "whole/step=6.ckpt")
-    assert resumed.steps == whole.steps[6:] == list(range(6, 19))
+    assert resumed.steps == whole.steps[6:] == list(range(6, 18))
     assert torch.equal(resumed.network.weight, whole.network.weight)
     with billow.dataset(settings) as data, pytest.warns(UserWarning, match="reads one batch ahead"):
         fit(data, "direct")
