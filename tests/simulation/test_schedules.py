@@ -27,7 +27,7 @@ SCHEDULES, BATCH = 300, 50
 @pytest.mark.parametrize(
     "first",
     [
-        pytest.param(first, marks=[pytest.mark.slow] if first >= 2 * BATCH else [])
+        pytest.param(first, marks=[pytest.mark.slow] if first else [])
         for first in range(0, SCHEDULES, BATCH)
     ],
 )

@@ -9,6 +9,8 @@ import pytest
 import billow
 from tests.integration.research import kit
 from tests.integration.research.kit import ALPHA, NEXT, config, events, run, write_set
+from workflow.driver.checks.dry_run import dry_run
+from workflow.driver.launch import load_plan
 from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import best_or_all, list_checkpoints
 
@@ -96,3 +98,11 @@ def test_the_weights_at_max_steps_can_be_the_best():
     options = ("validation.keep_best=true", "learners.checkpoint_every=8", "limits.max_steps=12")
     assert run(config(), *options)["best"]["step"] == 12
     assert best_or_all(Path("run")).name == "step-000012"
+
+
+def test_the_dry_run_finds_a_missing_set_and_tries_the_context():
+    plan = load_plan(config(loss=kit.physics), "validation.data=set.bp5")
+    with pytest.raises(billow.ConfigError, match=r"validation\.data: .*no such recording"):
+        dry_run(plan)
+    write_set()
+    assert dry_run(plan).endswith("on input (2, 4, 6), target (1, 4, 6).")

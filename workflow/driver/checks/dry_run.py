@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from workflow import plugins, ragged, streams
+from workflow.context_arrays import without_context
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
@@ -28,6 +29,7 @@ from workflow.protocols import Producer
 from workflow.recipes import RawSamples
 from workflow.source_abilities import EstimatesSize, ListsOutputs
 from workflow.streams.generator import is_generator
+from workflow.training.validation import fixed_set
 from workflow.transform_abilities import supports
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
@@ -69,6 +71,7 @@ def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
         ConfigError: One of them fails. The message quotes the user's line.
     """
     check_loggers(plan.config)
+    fixed_set.check_paths(plan.config)
     plan = _without_warm_up(plan)
     sizes = sizes or Sizes()
     sample = _obstacle(plan) or _first_sample(plan, sizes)
@@ -82,7 +85,7 @@ def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
         sample = random
         scope = ""
         note = f" with random values, because {reason}"
-    shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
+    shapes = ", ".join(f"{name} {a.shape}" for name, a in without_context(sample.arrays).items())
     with _hidden_gpus():
         batch = _train(plan, sample, sizes)
         split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""

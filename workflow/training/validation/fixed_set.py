@@ -18,7 +18,8 @@ from workflow.config.loader import Config
 from workflow.context_arrays import without_context
 from workflow.errors import BillowError, ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.unseen_data import read_simulations
+from workflow.ingest.offline import find_recordings
+from workflow.ingest.unseen_data import is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.transform_abilities import NamesParameters, supports
@@ -29,6 +30,15 @@ log = logging.getLogger(__name__)
 
 KEY = "validation.data"
 STREAM = "validation"
+
+
+def check_paths(config: Config) -> None:
+    """Raise ConfigError if a file of the set is missing, or a config invalid. Nothing is read."""
+    for path in map(Path, config.validation.data):
+        try:
+            (load_source if is_config(path) else find_recordings)(path)
+        except ConfigError as e:
+            raise ConfigError(f"{KEY}: {e}") from e
 
 
 @dataclass(frozen=True)
