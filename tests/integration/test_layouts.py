@@ -1,13 +1,16 @@
 """Generated configs learn from output that is not openPMD, and the other commands read it too."""
 
+import json
+
 import adios2
 import numpy as np
 import pytest
 import yaml
 
 import billow
-from tests.support.array_files import heat, write_bp, write_hdf5, write_vtx
+from tests.support.array_files import heat, write_bp, write_cf, write_hdf5, write_vtx
 from workflow.cli import main
+from workflow.streams.layouts.spec import SourceLayout
 
 pytestmark = pytest.mark.slow
 
@@ -93,3 +96,56 @@ def test_a_config_without_a_layout_is_told_how_to_get_one(tmp_path, capsys):
     source = write_hdf5(tmp_path / "heat.h5", {"u": heat(), "t": np.arange(12.0)})
     assert command("check", generate(source, capsys), "source.layout=null") == 2
     assert "billow init --from" in capsys.readouterr().err
+
+
+def scores(model, source):
+    folder = source.with_name(f"scores-{model.name}-{source.name}")
+    assert command("evaluate", model, "--on", source, "--out", folder) == 0
+    return json.loads((folder / "vrmse.json").read_text())
+
+
+def test_a_model_takes_the_interval_and_knows_units_and_directions(tmp_path, capsys):
+    hours = np.cumsum(np.random.default_rng(0).uniform(1, 3, 12))
+    u, lat = heat(12, (6, 8)), np.arange(6)
+    source = write_cf(tmp_path / "train.nc", hours, u, lat=lat, units="K")
+    config = generate(source, capsys)
+    run = billow.run(config, "limits.steps_after_end=5", out=tmp_path / "run", inline=True)
+    assert "7 become training samples and 2 validation" in config.read_text()
+    assert run.summary["ledger"]["transformed"] == 7 + 2
+    model, out = tmp_path / "model.safetensors", tmp_path / "predictions.bp5"
+    assert command("export", run.folder, "--out", model) == 0
+
+    turned = write_cf(tmp_path / "turned.nc", hours, u[:, ::-1], lat=lat[::-1], units="kelvin")
+    found = scores(run.folder, turned)
+    assert found == scores(run.folder, source)
+    assert list(found["steps"]) == [str(n) for n in range(1, 12)]
+    assert command("infer", model, "--on", turned, "--out", out) == 0
+    intervals = {"interval_s": 3600 * np.diff(hours)}
+    expected = billow.load_model(model).rollout(u[:-1, None], 1, parameters=intervals)[:, 0]
+    np.testing.assert_allclose(read(out, "prediction/target"), expected, rtol=1e-6)
+
+    celsius = write_cf(tmp_path / "celsius.nc", hours, u - 273.15, lat=lat, units="degC")
+    for verb in ("evaluate", "infer"):
+        assert command(verb, model, "--on", celsius, "--out", tmp_path / f"{verb}.bp5") != 0
+        assert "unit degC, but the model uses K" in capsys.readouterr().err
+
+
+def test_a_model_from_before_axes_were_reversed_keeps_its_order(tmp_path, capsys, monkeypatch):
+    source = write_cf(tmp_path / "down.nc", np.arange(12), lat=-np.arange(6))
+    config = generate(source, capsys)
+    settings = "limits.steps_after_end=5", "source.layout.ascending=false"
+    whole = billow.run(config, *settings, out=tmp_path / "whole", inline=True)
+    folder, model = tmp_path / "run", tmp_path / "model.safetensors"
+    with monkeypatch.context() as earlier:
+        options = {"mode": "json", "exclude_defaults": True, "exclude": {"ascending"}}
+        earlier.setattr(SourceLayout, "to_stored", lambda self: self.model_dump(**options))
+        billow.run(config, *settings, "limits.max_steps=2", out=folder, inline=True)
+    saved = yaml.safe_load((folder / "config.yaml").read_text())
+    del saved["source"]["layout"]["ascending"]
+    (folder / "config.yaml").write_text(yaml.safe_dump(saved))
+    assert command("export", folder, "--out", model) == 0
+    same_rows = write_cf(tmp_path / "up.nc", np.arange(12), lat=np.arange(6))
+    for trained in (folder, model):
+        assert scores(trained, source) == scores(trained, same_rows)
+    resumed = billow.resume(folder, "limits.max_steps=null", inline=True)
+    assert resumed.summary["weights_digest"] == whole.summary["weights_digest"]

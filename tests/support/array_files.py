@@ -15,7 +15,7 @@ from workflow.streams.readers.probe import readable_iterations
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # its wheel warns about the size of NumPy's structures
-    import netCDF4  # noqa: F401
+    import netCDF4
 
 
 def heat(outputs=12, shape=(20, 28), seed=0):
@@ -36,6 +36,22 @@ def write_hdf5(path, arrays, attributes=None):
         for name, value in (attributes or {}).items():
             owner, _, key = name.rpartition("/")
             file[owner or "/"].attrs[key] = value
+    return path
+
+
+def write_cf(path, times, values=None, *, since="hours since 2000-01-01", lat=None, **attributes):
+    """Write u(time, lat, lon) with these attributes. By default it varies smoothly."""
+    values = heat(len(times), (6, 8)) if values is None else values
+    with netCDF4.Dataset(path, "w") as file:
+        for name, size in zip(("time", "lat", "lon"), (None, *values.shape[1:]), strict=True):
+            file.createDimension(name, size)
+        file.createVariable("time", np.asarray(times).dtype, ["time"]).units = since
+        file.createVariable("u", values.dtype, ["time", "lat", "lon"]).setncatts(attributes)
+        file.set_auto_maskandscale(False)
+        if lat is not None:
+            file.createVariable("lat", "f8", ["lat"])[:] = lat
+        if len(times):
+            file["time"][:], file["u"][:] = times, values
     return path
 
 

@@ -468,7 +468,7 @@ def _init(options: argparse.Namespace) -> int:
 
 def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> str:
     from workflow.suggestion.inventory import take_inventory
-    from workflow.suggestion.suggest import suggest_config
+    from workflow.suggestion.suggest import TRIED, suggest_config
     from workflow.suggestion.suggest_inversion import suggest_inversion_config
 
     if len(paths) > 2:
@@ -478,7 +478,11 @@ def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> 
     sources = [take_inventory(path, axes) for path in paths]
     if len(sources) == 2:
         return suggest_inversion_config(sources[0], sources[1], species)
-    return suggest_config(sources[0], species)
+    text = suggest_config(sources[0], species)
+    for line in text.splitlines():
+        if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment
+            print(line.removeprefix(TRIED), file=sys.stderr)
+    return text
 
 
 def _inspect(options: argparse.Namespace) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
@@ -13,6 +13,7 @@ from workflow.errors import ConfigError
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import detect_contact_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
+from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import read_attribute
 from workflow.streams.readers.probe import RecordingInfo
@@ -20,6 +21,8 @@ from workflow.streams.readers.probe import readable_iterations as readable_itera
 from workflow.suggestion.layouts.changes import MAX_OUTPUTS
 from workflow.suggestion.layouts.infer import InferredLayout, infer_layout
 from workflow.types import Unit
+
+MAX_STAMPS = 50_000  # outputs whose times are tried
 
 
 @dataclass
@@ -50,7 +53,7 @@ class Inventory:
     """The contents of a source.
 
     `boxes`, `iterations` and `times_s` have one entry per readable iteration. Of a source with an
-    `inferred` layout, they cover only the first `MAX_OUTPUTS`.
+    `inferred` layout, they cover only the first `MAX_OUTPUTS`, and `stamps` the first `MAX_STAMPS`.
     """
 
     path: Path
@@ -64,6 +67,12 @@ class Inventory:
     species: dict[str, SpeciesInfo] = field(default_factory=dict)
     meshes: dict[str, MeshInfo] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)  # why, for each such iteration
+    stamps: list[tuple[Stamp, Sequence[str]]] = field(default_factory=list)  # with the records
+
+    def stamps_with(self, records: Sequence[str]) -> list[Stamp]:
+        """Return the steps and times of the outputs that have these records."""
+        wanted = set(records)
+        return [stamp for stamp, offered in self.stamps if wanted.issubset(offered)]
 
 
 def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
@@ -87,7 +96,7 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
     if engine == "sst" or not series_exists(path, engine):
         raise ConfigError(
             f"There is no series at {source}. Give a BP, HDF5, JSON, NetCDF, Zarr or .npy file, a "
-            "pattern such as data_%T.h5, or a folder of such files."
+            "pattern such as data_%T.h5 or data_*.nc, or a folder of such files."
         )
     inferred = infer_layout(path, engine, axes) if is_openpmd(path, engine) is False else None
     if axes is not None and inferred is None:
@@ -99,8 +108,16 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
     reader = streams.open_reader(engine, path, name=path.name, follow=False, layout=layout)
     with closing(reader):
         iterations = readable_iterations(reader, found.unreadable)
-        for iteration in islice(iterations, MAX_OUTPUTS if inferred else None):
-            _add(found, iteration)
+        for iteration in islice(iterations, MAX_STAMPS if inferred else None):
+            if not inferred or len(found.stamps) < MAX_OUTPUTS:
+                _add(found, iteration)
+            stamp = Stamp(
+                iteration=iteration.iteration,
+                time_s=iteration.time_s,
+                dt_s=iteration.dt_s,
+                member=iteration.member,
+            )
+            found.stamps.append((stamp, iteration.offers()))
             iteration.release()
     return found
 

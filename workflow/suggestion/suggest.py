@@ -5,14 +5,19 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping
+from pathlib import Path
 
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, sanitise_text
+from workflow.streams.files.foreign import RECIPE
 from workflow.suggestion.inventory import Inventory
+from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
 from workflow.suggestion.suggest_declared import suggest_declared_config
 from workflow.suggestion.suggest_fields import STEPS, suggest_field_config
+from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
+TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
   contact: {contact}   # or the .sst contact file of the running simulation
@@ -51,17 +56,25 @@ learners:
 def suggest_config(source: Inventory, species: str | None = None) -> str:
     """Return YAML that trains an autoencoder on one species, by default the most numerous.
 
-    A source without particles gets a config for its meshes, or for its unstructured mesh.
+    A source without particles gets a config for its meshes, or for its unstructured mesh. The
+    config is tried on the source, and ends with comments on the outcome.
 
     Raises:
-        ConfigError: The source has no such particles.
+        ConfigError: The source has no such particles, or would give no training sample.
     """
+    text = _untried_config(source, species)
+    lines = (" ".join(sanitise_text(line).split()) for line in try_config(source, text))
+    return text + "\n" + "".join(f"{TRIED}{line}\n" for line in lines)
+
+
+def _untried_config(source: Inventory, species: str | None) -> str:
     totals = {name: sum(info.counts) for name, info in source.species.items() if any(info.counts)}
     if source.inferred is not None and species is None:
         layout = source.inferred.layout
         mesh = next((name for name, table in layout.points.items() if table.cells), None)
         if layout.fields or mesh:
             return suggest_declared_config(source, _source_section(source), mesh)
+        _refuse_fixed_points(source.path, source.inferred)
     if not totals and "DetectorFrequency" in source.meshes:
         raise ConfigError(
             f"{source.path} has only radiation. Add the particles of the same simulation with a "
@@ -98,6 +111,18 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
         learners=2 if iterations >= 40 else 1,
         columns=sum(map(len, groups)),
     )
+
+
+def _refuse_fixed_points(path: Path, inferred: InferredLayout) -> None:
+    """Raise ConfigError if values change at points that never move, as the nodes of a mesh do."""
+    changed, tables = inferred.changes.changed, inferred.layout.points
+    positions = {f"{name}/position" for name in tables} & inferred.changes.shapes.keys()
+    if changed and positions and changed.isdisjoint(positions):
+        raise ConfigError(
+            f"{path} has values at points that do not move, as on an unstructured mesh, but no "
+            f"cells that Billow can read. {RECIPE} If they are particles, add --species "
+            f"{next(iter(tables))}."
+        )
 
 
 def _source_section(source: Inventory) -> str:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections import Counter
 from contextlib import closing
-from itertools import pairwise
 
 from workflow import plugins, streams
 from workflow.errors import ConfigError
@@ -14,9 +12,10 @@ from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
 from workflow.suggestion.inventory import Inventory, readable_iterations
+from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
-UNROLL, OUTPUTS_PER_STEP = 4, 25  # a short series has too few windows of several steps
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
@@ -52,9 +51,12 @@ transforms:                 # meshes in this source: {meshes}
   count: 1
   chain:
     - {{use: "transforms.fields:Assemble"}}   # one sample of the whole domain per output
-    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{patch}
+    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{interval}{patch}
 
 """
+INTERVAL_STAGE = (
+    f'\n    - {{use: "transforms.fields:Parameters", names: [{INTERVAL}], append_to: input}}'
+)
 MODEL = """\
     network: {{use: "learners.unet:UNet", channels: {channels}, dimensions: {dimensions}{extra}}}
     predict_change: true
@@ -80,10 +82,8 @@ def suggest_field_config(source: Inventory) -> str:
             f"{source.path} has no particles and only one output of its meshes. Predicting the "
             "next output needs at least two."
         )
-    intervals = Counter(b - a for a, b in pairwise(numbers))
-    usual = [n for n, count in intervals.items() if n > 0 and 2 * count > intervals.total()]
-    steps = min(UNROLL, len(numbers) // OUTPUTS_PER_STEP) if source.recording.finished else UNROLL
-    options = {"given": [*static], "period": usual and usual[0], "unroll": steps > 1 and steps}
+    options = {"given": [*static], **pairing_settings(source, [*channels], unroll=True)}
+    extra = sum(static.values()) + takes_interval(options)
     size = [min(cells, round(MAX_CELLS ** (1 / len(grid)))) for cells in grid]
     patch = f'\n    - {{use: "transforms.fields:Patch", size: {size}}}'
     return TEMPLATE.format(
@@ -94,7 +94,8 @@ def suggest_field_config(source: Inventory) -> str:
         options="".join(
             f", {key}: {json.dumps(v, ensure_ascii=False)}" for key, v in options.items() if v
         ),
-        extra=f", extra_channels: {sum(static.values())}" if static else "",
+        extra=f", extra_channels: {extra}" if extra else "",
+        interval=INTERVAL_STAGE if takes_interval(options) else "",
         patch=patch if math.prod(grid) > MAX_CELLS else "",
         batch_size=min(8, max(2, len(numbers) // 2)),
         channels=sum(channels.values()),

@@ -5,7 +5,6 @@ import itertools
 import h5py
 import numpy as np
 import pytest
-import xarray
 import zarr
 
 from tests.support.array_files import heat, netCDF4, read_all, write_bp, write_hdf5
@@ -96,31 +95,6 @@ def test_samples_equal_numpy_for_any_order_of_axes(tmp_path, monkeypatch, kind, 
         )
         seen[where] += 1
     assert (seen == 1).all()
-
-
-@pytest.mark.parametrize("kind", ["NETCDF4", "NETCDF3_64BIT", 2, 3])
-@pytest.mark.filterwarnings("ignore")
-def test_packing_fill_values_and_times_are_decoded_as_by_xarray(tmp_path, kind):
-    values = heat(3)
-    values[:, :4, :5] = np.nan
-    dimensions = ("time", "lat", "lon")
-    data = xarray.Dataset(
-        {"packed": (dimensions, values), "filled": (dimensions, values)},
-        {"time": np.array(["2000-01-01", "2000-01-03", "2000-01-05"], "M8[ns]")},
-    )
-    packing = {"dtype": "i2", "scale_factor": 0.01, "add_offset": 300.0, "_FillValue": -32768}
-    encoding = {"packed": packing, "filled": {"dtype": "f4", "_FillValue": 1e20}}
-    path = tmp_path / ("out.zarr" if kind in (2, 3) else "out.nc")
-    if kind in (2, 3):
-        data.to_zarr(path, zarr_format=kind, encoding=encoding)
-    else:
-        data.to_netcdf(path, format=kind, encoding=encoding)
-    fields = {name: {"axes": ["time", "y", "x"]} for name in encoding}
-    frames = read_all(path, {"time": "time", "fields": fields})
-    assert [frame.time_s for frame in frames] == [0, 2 * 86400, 4 * 86400]
-    with xarray.open_dataset(path, engine="zarr" if kind in (2, 3) else "netcdf4") as expected:
-        for name in encoding:
-            np.testing.assert_allclose([f.arrays[name] for f in frames], expected[name], rtol=1e-7)
 
 
 def test_steps_times_and_static_fields_come_from_the_data(tmp_path):

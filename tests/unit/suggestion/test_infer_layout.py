@@ -437,7 +437,7 @@ def test_a_further_dimension_is_z_only_if_its_name_says_so(tmp_path, name, role)
 def test_a_decreasing_coordinate_keeps_its_range(tmp_path):
     path = write_netcdf(tmp_path / "out.nc", U, time=TIMES, lat=Y[::-1], lon=X)
     inferred = infer(path)
-    assert inferred.notes == ["lat decreases, so positions along y are mirrored"]
+    assert inferred.notes == ["lat decreases, so the fields are reversed along y"]
     assert read_all(path, inferred.layout)[0].box.offset == (0, 0)
 
 
@@ -446,9 +446,13 @@ def test_values_at_fixed_points_keep_their_time_axis(tmp_path, points):
     variables = {f"{axis}Cell": (points, CLOUD[0, :, i]) for i, axis in enumerate("xy")}
     variables["h"] = (("Time", "lev", points), CLOUD.swapaxes(1, 2))
     xarray.Dataset(variables).to_netcdf(tmp_path / "out.nc")
-    source = take_inventory(tmp_path / "out.nc")
+    with pytest.raises(ConfigError, match=f"mesh.*one value per {points}.*recipe"):
+        take_inventory(tmp_path / "out.nc")
+    source = take_inventory(tmp_path / "out.nc", ["time", "component", "point"])
+    with pytest.raises(ConfigError, match="points that do not move"):
+        suggest_config(source)
     assert declared(source.inferred)["h"] == "time component point"
-    assert 'records: ["h/x", "h/y", "h/z"]' in suggest_config(source)
+    assert 'records: ["h/x", "h/y", "h/z"]' in suggest_config(source, "particles")
 
 
 def test_legacy_fenics_is_read_unless_functions_share_the_numbers(tmp_path):

@@ -18,6 +18,16 @@ DATE = re.compile(
     r"(?<!\d)(?:\d{4}-\d\d(?!\d)|(?:19|20)\d\d[_.]\d\d[_.]\d\d|(?:19|20)\d{6}(?=[-_T.]\d))"
     r"(?:[-_T:. ]?\d+)*"
 )
+OTHER_TIME = re.compile(
+    rf"(?<![a-z])(?:{MONTH})(?![a-z])|\d\d[-_.]\d\d[-_.](?:19|20)\d\d(?!\d)"
+    r"|(?:^|[-_=]|(?<![a-z])t|time)(?:0|[1-9]\d*)\.\d+\D*$",
+    re.I,
+)
+
+
+def is_named_by_time(file: Path) -> bool:
+    """Return whether a name has a date or ends with a decimal number, which %T cannot stand for."""
+    return bool(DATE.search(file.name) or OTHER_TIME.search(file.stem))
 
 
 def is_glob(path: Path) -> bool:

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.names import (
-    DATE,
     family_glob,
     glob_files,
     is_glob,
+    is_named_by_time,
     name_prefix,
     names_give_order,
 )
@@ -32,7 +32,6 @@ ENDINGS = {
     "npy": r"\.npy",
 }
 PATTERN = re.compile(r"%0?\d*T")
-FRACTION = re.compile(r"((?<![A-Za-z\d])\d+|(?<!\d)0)\.%T")  # %T as the decimals of a time
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SIGNATURES = {HDF5_SIGNATURE: "hdf5", b"\x93NUMPY": "npy"}
 SIGNATURES |= dict.fromkeys((b"CDF\x01", b"CDF\x02", b"CDF\x05"), "netcdf")
@@ -169,8 +168,7 @@ def _as_globs(found: list[Path]) -> list[Path]:
     if not found:
         return found
     files = [file for source in found for file in _files_of(source)]
-    is_dated = any(DATE.search(file.name) for file in files[:1]) and is_series(found[0])
-    if len(found) == 1 and not is_dated and not FRACTION.search(found[0].name):
+    if len(found) == 1 and not (is_series(found[0]) and any(map(is_named_by_time, files))):
         return found
     families: dict[Path, list[Path]] = {}
     for file in files:
@@ -182,8 +180,11 @@ def _as_globs(found: list[Path]) -> list[Path]:
     globs = list(families)
     if engine_of_content(examples[0]) == "bp5":  # without a layout, only their names order them
         return globs if len(globs) == 1 and names_give_order(files) else found
-    if len({(glob.parent, glob.suffix) for glob in globs}) == 1 and _engine_of_name(globs[0]):
-        return [globs[0].with_name(f"*{globs[0].suffix}")]
+    folders = {glob.parent for glob in globs}
+    if len(folders) > 1:  # such as one for each year
+        folders = set(map(family_glob, folders))
+    if len(folders) == len({glob.suffix for glob in globs}) == 1 and _engine_of_name(globs[0]):
+        return [folders.pop() / f"*{globs[0].suffix}"]
     return globs
 
 

@@ -14,6 +14,8 @@ import h5py
 import numpy as np
 
 from workflow.streams.hdf5.contents import ApiContents, Skipped
+from workflow.streams.layouts.hdf5_gaps import Gaps
+from workflow.streams.layouts.store import slices
 from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
@@ -30,6 +32,7 @@ class H5pyFile:
         if "openPMD" not in root:
             raise ValueError("it has no root attribute openPMD, and no source.layout is given")
         base = _convert(root.get("basePath", "/data/%T/"))
+        self._particles = f"/{_convert(root.get('particlesPath', 'particles/'))}"
         head, numbered, tail = base.partition("%T")
         group = self._file.get(head)
         self._waiting: list[tuple[int, str]]  # number and base path of the remaining iterations
@@ -62,10 +65,16 @@ class H5pyFile:
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         datasets = {name: self._file[name] for name in {name for name, _ in wanted}}
+        gaps = {name: Gaps(dataset) for name, dataset in datasets.items()}
         arrays = []
-        for name, (start, count) in wanted:
-            part = datasets[name][tuple(slice(a, a + n) for a, n in zip(start, count, strict=True))]
-            arrays.append(_native(np.asarray(part)).reshape(count))
+        for name, span in wanted:
+            where = slices(span)
+            part = _native(np.asarray(datasets[name][where]))
+            # Some writers declare particle records or patches, and rely on their zeros.
+            is_field = part.dtype.kind in "fc" and self._particles not in name
+            if is_field and (absent := gaps[name].within(where, part)) is not None:
+                part[absent] = np.nan
+            arrays.append(part.reshape(span[1]))
         return arrays
 
     def release(self) -> None:

@@ -37,7 +37,7 @@ def read_cells(
     """
     table = output.layout.points[species]
     blocks = []
-    start = table.start_index
+    start: int | None = table.start_index
     for name, shape in table.cell_blocks():
         declared = output.outputs.attributes_of(expand(name, output.names)).get("start_index")
         if table.start_index is None and declared is not None:

@@ -88,7 +88,8 @@ def _decode(stored: Array, packing: Mapping[str, Any], fills: list[Any]) -> Arra
             f"Packed values and fill values require xarray. Run: {install_command('arrays')}"
         ) from e
     if stored.dtype.kind == "c" and packing:  # xarray would discard the imaginary part
-        return _decode(stored.real, packing, fills) + 1j * stored.imag * packing.get(PACKING[0], 1)
+        imaginary: Array = 1j * stored.imag * packing.get("scale_factor", 1)
+        return np.asarray(_decode(stored.real, packing, fills) + imaginary)
     attributes = {**packing, "missing_value": fills} if fills else packing
     variable = xarray.Variable(["cell"], stored.ravel(), attributes)
     with warnings.catch_warnings(action="ignore"):  # about several fill values

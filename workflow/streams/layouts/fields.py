@@ -153,7 +153,7 @@ class Fields:
             view = self.views[key]
             split = view.split(view.decoded(array), self._axes, components)
             if self._reversed:
-                axes = [self._axes.index(axis) for axis in self._reversed]
+                axes = tuple(map(self._axes.index, self._reversed))
                 split = [np.flip(part, axes).copy() for part in split]
             for component, part in zip(components, split, strict=True):
                 repeated = part if part.shape == span[1] else np.broadcast_to(part, span[1]).copy()

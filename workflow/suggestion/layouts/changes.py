@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
+import numpy as np
+
 from workflow import streams
 from workflow.digests import digest_of
 from workflow.errors import DataError
@@ -32,7 +34,7 @@ class Changes:
         offered: The number of outputs that have each record.
         changed: The records whose values differ between two outputs of one trajectory.
         shapes: The shape of each component of each record.
-        steps: The iteration numbers.
+        valid: The records that have a valid value in any output that was compared.
         parameters: The values of each parameter.
         complex: The records of complex numbers.
     """
@@ -41,7 +43,7 @@ class Changes:
     offered: Counter[str] = field(default_factory=Counter)
     changed: set[str] = field(default_factory=set)
     shapes: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
-    steps: list[int] = field(default_factory=list)
+    valid: set[str] = field(default_factory=set)
     parameters: dict[str, set[float]] = field(default_factory=dict)
     complex: set[str] = field(default_factory=set)
 
@@ -72,7 +74,6 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
         ordinal, contents = found.outputs[member], iteration.contents
         found.outputs[member] += 1
         found.offered.update(iteration.offers())
-        found.steps.append(iteration.iteration)
         for name, value in iteration.parameters.items():
             found.parameters.setdefault(name, set()).add(value)
         due = (member or 0) < MEMBERS and (ordinal < EVERY_OUTPUT or ordinal.bit_count() == 1)
@@ -83,6 +84,9 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
             digest = "".join(digest_of(frame.arrays) for frame in frames)
             if digests.setdefault((member, record), digest) != digest:
                 found.changed.add(record)
+            arrays = (array for frame in frames for array in frame.arrays.values())
+            if any(np.isfinite(array).any() for array in arrays):
+                found.valid.add(record)
             if any(array.dtype.kind == "c" for array in frames[0].arrays.values()):
                 found.complex.add(record)
         iteration.release()

@@ -18,11 +18,13 @@ from workflow.suggestion.layouts.names import (
     OF_TRAJECTORIES,
     SIZES,
     STEP,
+    STEP_SIZE,
     TEMPERATURE,
     TIME,
 )
 from workflow.types import Array
 
+MAX_SETTINGS = 16  # more numeric attributes are the options of a code, not parameters
 NO_PARAMETERS = BOOKKEEPING, SIZES, STEP, TIME
 
 
@@ -47,7 +49,8 @@ def time_vectors(survey: Survey) -> dict[str, str]:
     """Return the vectors with one "step" or "time" per output of a file."""
     found: dict[str, str] = {}
     arrays = survey.arrays
-    main = max(arrays, key=lambda name: (not arrays[name].is_vector, arrays[name].size))
+    bounds = survey.referenced("bounds")
+    main = max(arrays, key=lambda n: (n not in bounds, not arrays[n].is_vector, arrays[n].size))
     largest, folder = arrays[main], main.rpartition("/")[0]
 
     def rank(name: str) -> tuple[int, ...]:
@@ -55,7 +58,20 @@ def time_vectors(survey: Survey) -> dict[str, str]:
         size = arrays[name].size
         fits = size in (*largest.shape, len(survey.numbers))
         elsewhere = name.rpartition("/")[0] != folder
-        return not fits, name not in largest.info.scales, elsewhere, -size, len(name)
+        is_scale = name in largest.info.scales
+        is_own = is_scale or name in survey.named_by(main, "coordinates")
+        is_date = " since " in str(arrays[name].attributes.get("units"))
+        is_start = "reference" in str(arrays[name].attributes.get("standard_name"))
+        return (
+            not fits,
+            not is_own,
+            is_start,
+            not is_date,
+            not is_scale,
+            elsewhere,
+            -size,
+            len(name),
+        )
 
     for name in sorted(arrays, key=rank):
         entry = arrays[name]
@@ -64,7 +80,7 @@ def time_vectors(survey: Survey) -> dict[str, str]:
             continue
         if is_time(name, entry):
             found.setdefault("time", name)
-        elif STEP.fullmatch(base_name(name)) and _are_steps(entry.values):
+        elif STEP.fullmatch(base_name(name)) and _are_steps(np.nan_to_num(entry.values)):
             found.setdefault("step", name)
     if "time" in found and _is_schedule(survey, found["time"]):
         return {}
@@ -113,7 +129,7 @@ def time_scalars(survey: Survey) -> dict[str, str]:
             continue
         if STEP.fullmatch(base_name(name)):
             found.setdefault("step" if all(v % 1 == 0 for v in values) else "step as time", name)
-        elif _names_time(base_name(name), np.array(values)):
+        elif _names_time(base_name(name), np.array(values)) or _is_date(survey, name):
             found.setdefault("time", name)
     if constant and not found:
         raise ConfigError(
@@ -125,6 +141,10 @@ def time_scalars(survey: Survey) -> dict[str, str]:
     if time and "step" not in found and all(a < b for a, b in pairwise(_scalars(survey, time))):
         found.setdefault("time", time)
     return found
+
+
+def _is_date(survey: Survey, name: str) -> bool:
+    return " since " in str(survey.attributes.get(f"{name}/units"))
 
 
 def _scalars(survey: Survey, name: str) -> list[float]:
@@ -142,6 +162,40 @@ def _scalars(survey: Survey, name: str) -> list[float]:
 
 def _advances(values: list[float]) -> bool:
     return len(values) < 2 or len(set(values)) > 1
+
+
+def resolution_s(survey: Survey, time: str) -> float:
+    """Return the spacing of the floats in which the latest listed times are stored, or 0."""
+    entry = survey.arrays.get(time)
+    if entry is None or entry.info.dtype.kind != "f":
+        return 0.0
+    largest = np.abs(entry.values[np.isfinite(entry.decoded)]).max(initial=0)
+    scale = abs(np.ravel(entry.attributes.get("scale_factor", 1))[0])
+    return float(np.spacing(largest)) * float(scale) * unit_s(entry.attributes)
+
+
+def replace_coarse_time(survey: Survey, draft: Draft) -> None:
+    """Count the outputs of a file whose times are even, but too coarsely rounded to show it."""
+    name = draft.keys.get("time", "")
+    entry = survey.arrays.get(name)
+    if entry is None or survey.series or not entry.is_vector or entry.size < 3:
+        return
+    times_s = entry.decoded.ravel().astype(np.float64) * unit_s(entry.attributes)
+    even, interval_s = np.linspace(times_s[0], times_s[-1], len(times_s), retstep=True)
+    rounding_s = resolution_s(survey, name)
+    if 0 < interval_s < 4 * rounding_s and 0 < np.abs(times_s - even).max() <= rounding_s:
+        del draft.keys["time"]
+        draft.keys["time_interval"] = float(interval_s)
+        draft.notes.append(f"{name} is rounded to {rounding_s:g} s, so the outputs are counted")
+
+
+def records_step_size(survey: Survey, draft: Draft) -> bool:
+    """Return whether each output has the solver's step and its size, which may therefore change."""
+    steps, time = survey.arrays.get(draft.keys.get("step", "")), draft.keys.get("time")
+    if steps is None or not steps.is_vector or time is None:
+        return False
+    sizes = (e for n, e in survey.arrays.items() if n != time and STEP_SIZE.fullmatch(base_name(n)))
+    return any(entry is not steps and entry.shape == steps.shape for entry in sizes)
 
 
 def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
@@ -176,12 +230,9 @@ def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
 
 def are_trajectories(survey: Survey, time: str) -> bool | None:
     """Return whether the files of a series start at the same time; None if that is unknown."""
-    starts = [
-        listing.arrays[time].values.flat[0] for listing in survey.listings if time in listing.arrays
-    ]
-    units = {
-        str(listing.arrays[time].attributes.get("units")) for listing in survey.listings if starts
-    }
+    entries = [listing.arrays[time] for listing in survey.listings if time in listing.arrays]
+    starts = [entry.values.flat[0] for entry in entries if entry.size]
+    units = {str(entry.attributes.get("units")) for entry in entries}
     if len(starts) < 2:
         return None if len(survey.listings) > 1 else False
     return len(set(starts)) == 1 and len(units) == 1
@@ -191,12 +242,16 @@ def add_parameters(survey: Survey, draft: Draft, *, separate: bool) -> None:
     """Declare the scalars that stay the same; they may differ among `separate` trajectories."""
     clock = {draft.keys.get("step"), draft.keys.get("time")}
     own = [n for n in survey.attributes if n.rpartition("/")[0] not in survey.arrays]
+    if not separate and sum(survey.listings[0].number(n) is not None for n in own) > MAX_SETTINGS:
+        own = []
+    containers = survey.referenced("grid_mapping")
     for name in [*survey.arrays, *own]:
         values = {v for listing in survey.listings if (v := listing.number(name)) is not None}
         key = base_name(name)
         if name in clock or not values or any(p.fullmatch(key) for p in NO_PARAMETERS):
             continue
-        if name in survey.arrays and survey.arrays[name].size > 1:
+        entry = survey.arrays.get(name)
+        if entry and (entry.size > 1 or name in containers or np.isnan(entry.decoded).any()):
             continue
         if np.isfinite(list(values)).all() and (len(values) == 1 or separate):
             declare(draft.section("parameters"), name, [])

@@ -15,6 +15,7 @@ from workflow.streams.layouts.edges import SIDES
 from workflow.streams.openpmd.schema import AXES
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Survey, base_name
+from workflow.suggestion.layouts.meshes import exodus, ugrid, unreadable_mesh
 from workflow.suggestion.layouts.tables import SCALED, cell_shape, row_axes
 
 VECTORS = {  # columns of LAMMPS, in the order of preference; the axes may mix the forms in one text
@@ -106,8 +107,9 @@ def _xdmf(survey: Survey) -> Draft | None:
         draft.notes.append("the times are only in the .xdmf file, so the outputs are counted")
         name = re.sub(r"\W", "_", functions.pop())
         declare(records, LEGACY_VALUES, row_axes(len(arrays[LEGACY_VALUES].shape)), name)
-    if shape:
-        draft.section("points", "mesh").update(cells=cells, cell_type=shape)
+    if not shape:
+        raise unreadable_mesh(survey, f"the shape of the cells in {cells} is not known")
+    draft.section("points", "mesh").update(cells=cells, cell_type=shape)
     return draft
 
 
@@ -136,8 +138,10 @@ def _h5md(survey: Survey) -> Draft | None:
             draft.reasons[name] = f"written at other steps than {first[0]}"
         else:
             records = draft.section("points", species, "records")
-            unused = -1 if record == "id" else None  # pads a varying number of particles
-            declare(records, name, ["time", *row_axes(len(shape) - 1)], record, fill_value=unused)
+            declare(records, name, ["time", *row_axes(len(shape) - 1)], record)
+            if record == "id":  # its fill value pads a varying number of particles
+                fill = arrays[name].info.fill
+                records[record]["fill_value"] = -1 if fill is None else fill
     for name, entry in arrays.items():
         match = re.fullmatch("particles/([^/]+)/([^/]+)", name)
         if match and match[1] in draft.section("points") and entry.shape:
@@ -246,6 +250,8 @@ def _has_batch(survey: Survey, dimensions: int) -> bool:
 
 CONVENTIONS: tuple[Callable[[Survey], Draft | None], ...] = (
     _pieces,
+    ugrid,
+    exodus,
     _vtx,
     _xdmf,
     _h5md,

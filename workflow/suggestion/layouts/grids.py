@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 
 from workflow.errors import ConfigError
-from workflow.streams.layouts.fields import uniform_spacing
+from workflow.streams.layouts.fields import decreases, uniform_spacing
 from workflow.streams.openpmd.schema import AXES
 from workflow.suggestion.layouts.axes import (
     FEW,
@@ -30,10 +30,13 @@ def candidates(survey: Survey, draft: Draft) -> dict[str, Entry]:
     """Return the arrays that may be physical data, and note why the others are not."""
     arrays, found = survey.arrays, {}
     scales = {name for entry in arrays.values() for name in entry.info.scales}
+    bounds = survey.referenced("bounds", "climatology")
     for name, entry in arrays.items():
         per_rank = len(entry.spans) > 1 and len(entry.spans) == entry.shape[0] if entry.shape else 0
         if entry.size <= 1:
             draft.reasons[name] = "a single number"
+        elif name in bounds:
+            draft.reasons[name] = "the bounds of a coordinate"
         elif BOOKKEEPING.fullmatch(base_name(name)):
             draft.reasons[name] = "bookkeeping, by its name"
         elif per_rank and entry.size <= FEW * len(entry.spans):
@@ -100,10 +103,10 @@ def add_fields(
             lasting |= NUMBER in main and NUMBER not in name and "time" not in found[0]
             declare(draft.section("fields"), name, found[0], static=lasting or (integer and floats))
     for axis, name in coordinates.items():
-        spacing = uniform_spacing(survey.arrays[name].values)
-        if spacing < 0:
-            draft.notes.append(f"{name} decreases, so positions along {axis} are mirrored")
-        elif not spacing and survey.arrays[name].size > 1:
+        values = survey.arrays[name].decoded
+        if decreases(values):
+            draft.notes.append(f"{name} decreases, so the fields are reversed along {axis}")
+        if not uniform_spacing(values) and values.size > 1:
             own = [axis if n > 1 else "component" for n in survey.arrays[name].shape]
             declare(draft.section("fields"), name, own, static=True)
             draft.notes.append(f"{name} is not evenly spaced, so the model gets it as a field")
@@ -124,7 +127,8 @@ def _like(
     core = [axis for axis in axes if axis != "component"]
     without = [(), ("time",), ("trajectory",), ("time", "trajectory")]
     orders = [[axis for axis in core if axis not in dropped] for dropped in without]
-    if set(named) >= set(core) & set(AXES):  # its dimensions may be in another order
+    is_surface = {"x", "y"} <= set(named) <= set(core)  # it is repeated along z
+    if is_surface or set(named) >= set(core) & set(AXES):  # its dimensions may be in another order
         orders.insert(0, [role for role in named if role in core])
     for slack in (0, 1):  # staggered fields have one cell more or less
         for order in orders:

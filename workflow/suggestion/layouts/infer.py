@@ -13,7 +13,9 @@ from pydantic import ValidationError
 
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
+from workflow.streams.files.names import glob_files, is_glob
 from workflow.streams.files.series import PATTERN
+from workflow.streams.layouts.fields import decreases
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.suggestion.layouts import clock, grids, tables
@@ -21,17 +23,25 @@ from workflow.suggestion.layouts.changes import Changes, find_changes
 from workflow.suggestion.layouts.conventions import CONVENTIONS
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.listing import NUMBER, Survey, take_survey
+from workflow.suggestion.layouts.meshes import refuse_other_mesh
 from workflow.suggestion.layouts.names import PARTS
 
 
 @dataclass(frozen=True, kw_only=True)
 class InferredLayout:
-    """A layout, the assumptions behind it, and why each unused array was left out."""
+    """A layout, the assumptions behind it, and why each unused array was left out.
+
+    Attributes:
+        time_resolution_s: The precision of the stored times, or 0.
+        adaptive: The solver records the size of its steps, as those do that adapt it.
+    """
 
     layout: SourceLayout
     notes: list[str]
     left_out: dict[str, str]
     changes: Changes
+    time_resolution_s: float = 0.0
+    adaptive: bool = False
 
 
 def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> InferredLayout:
@@ -56,6 +66,13 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     if not layout.points and not draft.keys.get("parameters"):
         separate = draft.placeholder == "trajectory" or "files" in draft.keys
         clock.add_parameters(survey, draft, separate=separate)
+    if (times := survey.arrays.get(draft.keys.get("time", ""))) and decreases(times.decoded):
+        draft.notes.append("the time decreases, and the model predicts the next stored output")
+    clock.replace_coarse_time(survey, draft)
+    if is_glob(path) and not (layout.time or layout.step or "files" in draft.keys):
+        draft.notes.append(
+            "the data has no time, so the files are counted in the order of their names"
+        )
     changes = find_changes(path, engine, _validated(draft, survey))
     _mark_static(draft, changes)
     used = set(_texts(draft.keys))
@@ -65,7 +82,12 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
         if name not in used
     }
     return InferredLayout(
-        layout=_validated(draft, survey), notes=draft.notes, left_out=left_out, changes=changes
+        layout=_validated(draft, survey),
+        notes=draft.notes,
+        left_out=left_out,
+        changes=changes,
+        time_resolution_s=clock.resolution_s(survey, draft.keys.get("time", "")),
+        adaptive=clock.records_step_size(survey, draft),
     )
 
 
@@ -94,8 +116,11 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
             f"{len(chosen)}."
         )
     draft.keys |= vectors
+    largest_name = main
     if chosen is None and (table := tables.table_axes(survey, main, times)):
         main, chosen = table
+    if axes is None and not (chosen and tables.cell_arrays(survey)):
+        refuse_other_mesh(survey, largest_name)
     if chosen is None:
         needs_time = not (survey.series or survey.steps or numbered)
         chosen = grids.choose_axes(survey, draft, main, times=times, needs_time=needs_time)
@@ -149,6 +174,8 @@ def _are_parts(survey: Survey, layout: SourceLayout) -> bool:
         ]
         if vectors and max(v.min() for v in vectors) > min(np.median(v) for v in vectors):
             return True
+    if is_glob(survey.path):
+        return any(map(PARTS.search, re.split(r"\d+", glob_files(survey.path)[0].name)))
     return bool(PARTS.search(PATTERN.split(survey.path.name)[0]))
 
 
@@ -166,7 +193,10 @@ def _mark_static(draft: Draft, seen: Changes) -> None:
         most = max((seen.offered[record] for record in varying), default=0)
         for key, record in records.items():
             array = section[key]["array"]
-            if record not in seen.changed:
+            if record in seen.shapes and record not in seen.valid and varying:
+                draft.reasons[array] = "without a valid value"
+                del section[key]
+            elif record not in seen.changed:
                 section[key]["static"] = True
             elif "static" in section[key] and not prefix:
                 draft.reasons[array] = "integers that change, such as labels"
@@ -191,5 +221,7 @@ def _validated(draft: Draft, survey: Survey) -> SourceLayout:
 def _texts(value: Any) -> list[str]:
     """Return the names of the arrays that a part of a layout refers to."""
     if isinstance(value, dict):
-        return [text for inner in value.values() for text in _texts(inner)]
+        return [text for key, inner in value.items() if key != "axes" for text in _texts(inner)]
+    if isinstance(value, list):
+        return [text for inner in value for text in _texts(inner)]
     return [value] if isinstance(value, str) else []

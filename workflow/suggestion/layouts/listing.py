@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Generator, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,13 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.files.queue import existing_files
-from workflow.streams.files.series import PATTERN
+from workflow.streams.files.series import is_series
+from workflow.streams.layouts.decoding import Decoder
 from workflow.streams.layouts.formats import open_store
 from workflow.streams.layouts.store import ArrayInfo, Store
 from workflow.streams.openpmd.step import Span
 from workflow.suggestion.layouts.names import OF_TRAJECTORIES, PARTS, TIME
+from workflow.suggestion.layouts.selection import typical_files
 from workflow.types import Array
 
 OUTPUTS = 3  # that are listed
@@ -45,6 +47,11 @@ class Entry:
     @property
     def size(self) -> int:
         return math.prod(self.info.shape)
+
+    @cached_property
+    def decoded(self) -> Array:
+        """The `values` unpacked, and with NaN for invalid ones."""
+        return Decoder(self.attributes)(self.values)
 
     @property
     def is_vector(self) -> bool:
@@ -77,7 +84,7 @@ class Survey:
     Attributes:
         listings: Of consecutive files, ADIOS2 steps or numbered groups.
         numbers: The texts that `NUMBER` stands for in the first store.
-        series: Whether the source is a numbered series of files.
+        series: Whether the source is a series of files.
         steps: Whether the listings are ADIOS2 steps.
     """
 
@@ -87,14 +94,26 @@ class Survey:
     series: bool
     steps: bool
 
-    @property
+    @cached_property
     def arrays(self) -> dict[str, Entry]:
         """Each array as it was last listed, since initial values are often uniform."""
         return {name: e for listing in self.listings for name, e in listing.arrays.items()}
 
-    @property
+    @cached_property
     def attributes(self) -> dict[str, Any]:
         return {k: v for listing in self.listings[::-1] for k, v in listing.attributes.items()}
+
+    def named_by(self, owner: str, key: str) -> list[str]:
+        """Return the arrays that an attribute such as CF's "coordinates" lists."""
+        text, folder = self.attributes.get(f"{owner}/{key}"), owner[: owner.rfind("/") + 1]
+        words = text.replace(":", " ").split() if isinstance(text, str) else []
+        names = (folder + w if folder + w in self.arrays else w.lstrip("/") for w in words)
+        return [name for name in names if name in self.arrays]
+
+    def referenced(self, *keys: str) -> set[str]:
+        """Return the arrays that any attribute with one of these keys lists."""
+        parts = (name.rpartition("/") for name in self.attributes)
+        return {n for owner, _, key in parts if key in keys for n in self.named_by(owner, key)}
 
 
 def base_name(name: str) -> str:
@@ -107,7 +126,7 @@ def take_survey(path: Path, engine: str) -> Survey:
     """Raise DataError if no file of the source can be read."""
     listings: list[Listing] = []
     numbers: list[str] = []
-    series = bool(PATTERN.search(path.name))
+    series = is_series(path)
     with closing(_stores(path, engine)) as stores:
         for store in islice(stores, OUTPUTS):
             names = _array_names(store)
@@ -130,7 +149,7 @@ def take_survey(path: Path, engine: str) -> Survey:
 
 def _stores(path: Path, engine: str) -> Generator[Store]:
     errors, opened = [], False
-    for file in existing_files(path, engine):
+    for file in typical_files(path, engine):
         try:
             if engine == "bp5":
                 from workflow.streams.adios.connect import array_steps  # loads ADIOS2

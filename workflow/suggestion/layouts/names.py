@@ -9,6 +9,7 @@ TIME = re.compile(
 )
 TEMPERATURE = re.compile(r"T[Ss]?")  # names that `TIME` matches too
 STEP = re.compile(r"[ni]?_?(time_?)?steps?|[ni]?_?cycles?|it|n?iter(ations?)?|itime|tstep", re.I)
+STEP_SIZE = re.compile(r"dt|delta_?t|time_?step(_size)?|step_?size", re.I)
 SIZES = re.compile(  # numbers that describe the file rather than the simulation
     r"_.*|n_?[xyzt]|n_.*|num.*|n(atoms|procs|ranks|columns|me|steps|dims?|cells|nodes)|.*version.*|"
     r".*(count|size|length|offset|rank|types?)",
@@ -46,7 +47,7 @@ POSITION = re.compile(
     re.I,
 )
 CELLS = re.compile(
-    r"cells|conn\w*|topology|triangles|elements|faces|tets|quads|\w*face_nodes", re.I
+    r"cells|conn\w*|topology|triangles|elements|volumes|faces|tets|quads|\w*face_nodes", re.I
 )
 RECORDS = {
     "velocity": re.compile(r"v|vel|velocit(y|ies)", re.I),

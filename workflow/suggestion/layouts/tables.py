@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from workflow.errors import ConfigError
 from workflow.suggestion.layouts.axes import MOST, coordinate_vectors, named_roles
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
+from workflow.suggestion.layouts.meshes import unreadable_mesh
 from workflow.suggestion.layouts.names import (
     BOOKKEEPING,
     CELLS,
@@ -80,7 +80,7 @@ def add_table(survey: Survey, draft: Draft, first: str, axes: Sequence[str]) -> 
             leading = {a: n for a, n in named.items() if a in ("time", "trajectory")} | leading
     if (times := arrays.get(draft.keys.get("time") or draft.keys.get("step", ""))) is not None:
         leading.setdefault("time", times.size)
-    cells = [name for name, entry in arrays.items() if _is_cells(name, entry)]
+    cells = cell_arrays(survey)
     records = draft.section("points", "mesh" if cells else "particles", "records")
     stacked = bool(POSITION.fullmatch(base_name(first))) and "component" in axes
     if stacked and base_name(first).startswith("scaled_"):
@@ -124,13 +124,18 @@ def _add_cells(survey: Survey, draft: Draft, cells: Sequence[str], dimensions: i
     nodes, flat = survey.arrays[cells[0]].shape[1], re.search("quad|face", cells[0], re.I)
     shape = cell_shape(nodes, 2 if flat else dimensions)
     if shape is None or len(cells) > 1 or not dimensions:
-        raise ConfigError(
-            f"{survey.path}: a mesh needs positions and one array of cells of a known shape; found "
-            f"{dimensions} axes, and {', '.join(cells)} with {nodes} nodes per cell. Write "
-            "source.layout by hand; see docs/layouts.md."
+        raise unreadable_mesh(
+            survey,
+            f"it needs positions and one array of cells of a known shape, but has {dimensions} "
+            f"axes, and {', '.join(cells)} with {nodes} nodes per cell",
         )
     draft.section("points", "mesh").update(cells=cells[0], cell_type=shape)
     draft.notes.append(f"each row of {cells[0]} is taken for a {shape}")
+
+
+def cell_arrays(survey: Survey) -> list[str]:
+    """Return the arrays that are named like the cells of a mesh."""
+    return [name for name, entry in survey.arrays.items() if _is_cells(name, entry)]
 
 
 def _is_cells(name: str, entry: Entry) -> bool:

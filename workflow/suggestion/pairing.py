@@ -1,0 +1,127 @@
+"""Choose the settings with which `NextStep` pairs the outputs of a source, from their times."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+
+from workflow.streams.layouts.numbering import Stamp
+from workflow.streams.layouts.times import DAY_S
+from workflow.suggestion.inventory import Inventory
+from workflow.suggestion.trial import count_windows
+from workflow.types import Array
+from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant
+
+NEXT_STEP = "transforms.fields:NextStep"
+UNROLL, OUTPUTS_PER_STEP = 4, 25  # a short series has too few windows of several steps
+MONTHS = 0.12  # the tolerance within which 28 and 31 days are one model step
+DRIFT = 1e-3  # a solver whose step changes by more than this fraction adapts it
+MAX_TOLERANCE = 0.45  # a missing output doubles an interval, which 0.5 would accept
+MARGIN = 1.2  # for the outputs that are yet to come
+LEAST_SHARE = 0.7  # of the samples, that unrolling or a fixed interval must leave
+
+
+def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool) -> dict[str, Any]:
+    """Return keys of `NextStep` that make samples of all regular outputs of these records.
+
+    If `takes_interval` holds for them, the model needs the interval as an input.
+    """
+    stamps = source.stamps_with(records)
+
+    def samples(settings: dict[str, Any]) -> int:
+        return count_windows({"use": NEXT_STEP, "records": ["u"], **settings}, stamps).training
+
+    settings = _step_settings(source, stamps)
+    single = samples(settings)
+    if single < len(stamps) / 2:
+        widest = samples({"tolerance": ANY_INTERVAL})
+        if single < LEAST_SHARE * widest:
+            settings, single = {"tolerance": ANY_INTERVAL}, widest
+    if not unroll:
+        return settings
+    lengths = Counter(stamp.member and stamp.member.index for stamp in stamps)
+    longest = max(lengths.values(), default=0) // OUTPUTS_PER_STEP
+    if not source.recording.finished:
+        if not longest:  # too few to judge by
+            return settings | {"unroll": UNROLL}
+        longest = UNROLL
+    for steps in range(min(UNROLL, longest), 1, -1):
+        if samples(settings | {"unroll": steps}) >= LEAST_SHARE * single:
+            return settings | {"unroll": steps}
+    return settings
+
+
+def takes_interval(settings: dict[str, Any]) -> bool:
+    """Return whether `pairing_settings` pair outputs that are at different intervals."""
+    return settings.get("tolerance") == ANY_INTERVAL
+
+
+def _step_settings(source: Inventory, stamps: Sequence[Stamp]) -> dict[str, Any]:
+    intervals = _intervals(stamps)
+    times_s = np.array([interval.time_s for interval in intervals if interval.time_s > 0])
+    counts = Counter(interval.iteration for interval in intervals)
+    period = next((n for n, count in counts.items() if 2 * count > len(intervals)), None)
+    if source.inferred and source.inferred.adaptive and not _meets_times(times_s, counts):
+        return {"tolerance": ANY_INTERVAL}
+    if not times_s.size:
+        return {"period": period} if period else {}
+    usual_s = float(np.sort(times_s)[(len(times_s) - 1) // 2])
+    rounding = source.inferred.time_resolution_s / usual_s if source.inferred else 0.0
+    tolerance = _tolerance(times_s, usual_s, rounding)
+    by_steps = len(counts) == 1 and period != 1 and not _is_months(usual_s)
+    drifts = by_steps and np.ptp(times_s) / usual_s > DRIFT + 2 * rounding
+    if tolerance == ANY_INTERVAL or drifts:
+        return {"tolerance": ANY_INTERVAL}
+    settings: dict[str, Any] = {"tolerance": tolerance} if tolerance > TIME_TOLERANCE else {}
+    if period and not settings and all(step == time_s for step, time_s in intervals):
+        return {"period": period}  # the time is only the step
+    return {"interval_s": float(f"{usual_s:.9g}"), **settings}
+
+
+def _is_months(interval_s: float) -> bool:
+    """Return whether an interval may be one to six calendar months. Longer ones hardly vary."""
+    return any(28 * n <= interval_s / DAY_S <= 31 * n for n in range(1, 7))
+
+
+def _meets_times(times_s: Array, steps: Counter[int]) -> bool:
+    """Return whether a solver has shown that it keeps its output times when its step changes."""
+    return len(steps) > 1 and times_s.size > 0 and np.ptp(times_s) <= TIME_TOLERANCE * times_s.max()
+
+
+def _intervals(stamps: Sequence[Stamp]) -> list[Instant]:
+    """Return the intervals between outputs, trajectory by trajectory and without restarts."""
+    tracks: dict[int, list[Instant]] = {}
+    for stamp in stamps:
+        member, step = stamp.member, stamp.iteration
+        if member is not None:
+            step = member.step if member.iteration is None else member.iteration
+        tracks.setdefault(member.index if member else -1, []).append(Instant(step, stamp.time_s))
+    found = (b.since(a) for track in tracks.values() for a, b in pairwise(track))
+    return [interval for interval in found if interval.iteration > 0 and interval.time_s >= 0]
+
+
+def _tolerance(times_s: Array, usual_s: float, rounding: float) -> float:
+    """Return the tolerance that covers all intervals but gaps, a spin-up and a last short one.
+
+    Args:
+        rounding: The precision of the stored times, as a fraction of the usual interval.
+    """
+    ratios = (times_s[1:-1] if len(times_s) > 4 else times_s) / usual_s
+    months = MONTHS if _is_months(usual_s) else 0.0
+    allowed = max(TIME_TOLERANCE, 1.5 * rounding, months)
+    is_regular = np.abs(ratios - 1) <= allowed
+    is_gap = (ratios > 1.5) & (np.abs(ratios - ratios.round()) <= allowed * ratios.round())
+    is_other_pace = is_gap[2:] & is_gap[1:-1] & is_gap[:-2]
+    if np.count_nonzero(~is_regular & ~is_gap) > len(ratios) // 200 or is_other_pace.any():
+        return ANY_INTERVAL
+    regular = np.append(ratios[is_regular], 1.0)
+    spread = 1 - regular.min() / regular.max()
+    if spread > allowed:
+        return ANY_INTERVAL
+    needed = max(MARGIN * spread, 2 * rounding, months)
+    return min(MAX_TOLERANCE, math.ceil(100 * needed) / 100)
