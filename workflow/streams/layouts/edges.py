@@ -70,7 +70,9 @@ def edges_of(cells: Array, shape: str) -> Array:
         pairs = list(combinations(range(cells.shape[1]), 2))
     a, b = (cells[:, ends].ravel().astype(np.int64) for ends in np.transpose(pairs))
     nodes = int(cells.max(initial=0)) + 1
-    edges = np.stack(np.divmod(np.unique(np.concatenate([a * nodes + b, b * nodes + a])), nodes))
+    # With the counts, NumPy sorts. Its hash table takes 50 times as long for a large mesh.
+    keys, _ = np.unique(np.concatenate([a * nodes + b, b * nodes + a]), return_counts=True)
+    edges = np.stack(np.divmod(keys, nodes))
     return edges[:, edges[0] != edges[1]]
 
 
