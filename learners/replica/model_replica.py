@@ -13,7 +13,15 @@ from torch import Tensor
 from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.data.prefetch import DeviceCopy
-from learners.networks import build_network, eval_mode, loss_terms, on_cpu, seeded_rng, wants_gpu
+from learners.networks import (
+    build_network,
+    eval_mode,
+    infer,
+    loss_terms,
+    on_cpu,
+    seeded_rng,
+    wants_gpu,
+)
 from learners.protocols import Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.replica.pretrained import load_pretrained
@@ -131,7 +139,7 @@ class ModelReplica:
             seeded_rng(self._seed, self.device),
             eval_mode(network),
         ):
-            loss_terms(self._model, network, tensors)
+            infer(lambda: loss_terms(self._model, network, tensors))
         still_lazy = lazy_weights(network)
         if still_lazy:
             raise ConfigError(
