@@ -2,6 +2,9 @@
 
 Each segment of a rollout has its own backward pass, which frees its activations before the next
 segment begins.
+
+A late segment starts from a state that has drifted, and cannot undo that. Its larger loss would
+dominate and teach the model to damp the field, so it is scaled down to that of the first segment.
 """
 
 from __future__ import annotations
@@ -22,10 +25,15 @@ class SegmentGradients:
     def __init__(self, network: nn.Module) -> None:
         self._parameters = [p for p in network.parameters() if p.requires_grad]
         self._sums: dict[nn.Parameter, Tensor] = {}
+        self._first_loss: Tensor | None = None
 
     def add(self, loss: Tensor) -> None:
         """Differentiate a segment's share of the total loss."""
-        gradients = torch.autograd.grad(loss, self._parameters, allow_unused=True)
+        value = loss.detach()
+        first = self._first_loss = value if self._first_loss is None else self._first_loss
+        has_grown = (first > 0) & (value > first)  # the ratio of log-likelihoods means nothing
+        weight = torch.where(has_grown, first / value, 1.0)
+        gradients = torch.autograd.grad(weight * loss, self._parameters, allow_unused=True)
         found: Sequence[Tensor | None] = gradients
         for parameter, gradient in zip(self._parameters, found, strict=True):
             if gradient is not None:

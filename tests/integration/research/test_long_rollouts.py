@@ -25,15 +25,18 @@ def network():
 
 def test_segments_give_the_truncated_gradient_once_and_hold_one_segment():
     frames = torch.randn(3, 13, 8, generator=torch.Generator().manual_seed(0))
+    frames[:, 8:] *= 3
     arrays = {"input": frames[:, :2], "target": frames[:, 2:, None]}
     whole, greedy = (Supervised(network=network, segment=n, input_frames=2) for n in (None, 2))
     net = greedy.build()
-    state, total = frames[:, :2], 0
+    state, losses = frames[:, :2], torch.zeros(6)
     for step in range(11):
         state = state if step % 2 else state.detach()
         state = torch.cat([state[:, 1:], net(state)], dim=1)
-        total = total + (state[:, 1] - frames[:, 2 + step]).square().mean() / 11
-    expected = torch.autograd.grad(3 * total, [*net.parameters()])
+        losses[step // 2] += (state[:, 1] - frames[:, 2 + step]).square().mean() / 11
+    total, weights = losses.sum(), (losses[0] / losses).detach().clamp(max=1)
+    assert weights.min() < 0.5
+    expected = torch.autograd.grad(3 * weights @ losses, [*net.parameters()])
     arrivals = []
     net[0].weight.register_post_accumulate_grad_hook(arrivals.append)
     found = greedy.losses(net, arrays, torch.Generator())["total"]
