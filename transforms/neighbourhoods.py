@@ -16,7 +16,7 @@ from scipy import sparse
 from workflow import stored
 from workflow.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.digests import digest_of
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.transform_abilities import HasScale
 from workflow.types import Array
 
@@ -37,7 +37,10 @@ class Subgraph(NamedTuple):
 
 def incoming_edges(edges: Array, nodes: int) -> Any:
     """Return a sparse matrix (nodes, edges) that has each edge's source in its target's row."""
-    source, target = np.asarray(edges, np.int32)
+    ends = np.asarray(edges, np.int32)
+    if not ends.size or ends.min() < 0 or ends.max() >= nodes:
+        raise DataError(f"Graph.seeds needs edges between the nodes 0 to {nodes - 1}.")
+    source, target = ends
     columns = np.arange(len(source), dtype=np.int32)
     return sparse.csr_array((source, (target, columns)), shape=(nodes, len(source)))
 
@@ -92,6 +95,7 @@ class NeighbourhoodSampler:
 
         Raises:
             ConfigError: An array does not have a value for each node.
+            DataError: An edge refers to a node that does not exist.
             PayloadLost: A frame was lost with its machine.
         """
         size = raw[POSITIONS].shape[-1]

@@ -12,6 +12,7 @@ from transforms import neighbourhoods
 from transforms.graph import Graph, GraphNormaliser
 from workflow import stored
 from workflow.context_arrays import SEEDS
+from workflow.errors import DataError
 from workflow.plugins import Call
 from workflow.recipes import RawSamples
 from workflow.types import Sample
@@ -117,3 +118,11 @@ def test_chunks_give_the_output_of_one_pass(monkeypatch, autocast, tolerance):
     with torch.no_grad():
         torch.testing.assert_close(model.predict(network, whole), expected, atol=tolerance, rtol=0)
     assert max(sizes) == 64 * 32
+
+
+@pytest.mark.parametrize("node", [-1, NODES])
+def test_an_edge_from_a_node_that_does_not_exist_is_an_error(node):
+    raw = samples()
+    raw["edges"][1, 0, 0] = node
+    with pytest.raises(DataError, match="between the nodes 0 to 399"):
+        whole_and_sampled(build()[0], raw, 1)

@@ -1,0 +1,31 @@
+"""A repeated array is stored once, until it changes or its copy is lost."""
+
+import numpy as np
+
+from workflow import stored
+from workflow.ingest import packing
+from workflow.ingest.messages import SampleResult
+from workflow.runtime.executor import InlineExecutor
+from workflow.types import Sample
+
+
+def test_only_an_equal_array_that_still_exists_is_shared(monkeypatch):
+    executor = InlineExecutor()
+    known = {}
+
+    def source_of(mesh):
+        arrays = {"mesh": mesh.copy(), "field": np.ones(2**16)}
+        sample = Sample(stream="", iteration=0, time_s=0, box=None, arrays=arrays)
+        result, *values = packing.pack(SampleResult(), [[sample]], 2, repeated=["mesh"])
+        payloads = [executor.keep(value) for value in values]
+        ((received,),) = packing.unpack(executor, result, payloads, 1, known=known)
+        np.testing.assert_equal(stored.fetched(received.arrays), arrays)
+        assert len(received.arrays["field"].pieces[0].source.arrays) == 1  # it keeps no mesh alive
+        return received.arrays["mesh"].pieces[0].source
+
+    mesh = np.arange(1000.0)
+    first = source_of(mesh)
+    assert source_of(np.append(mesh[:-1], 0)) is not first
+    assert source_of(mesh) is first
+    monkeypatch.setattr(stored.LocalSource, "exists", lambda source: source is not first)
+    assert source_of(mesh) is not first
