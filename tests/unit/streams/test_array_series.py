@@ -79,6 +79,14 @@ def test_without_times_only_names_with_an_evident_order_are_accepted(tmp_path):
         read_all(tmp_path, layout)
 
 
+@pytest.mark.parametrize(("names", "steps"), [("0 5 20", [0, 20]), ("0.5 1.0 1.5", [0, 2])])
+def test_without_times_a_lost_file_leaves_a_gap(tmp_path, names, steps):
+    files = [write_hdf5(tmp_path / f"u_{name}.h5", {"u": U[0]}) for name in names.split()]
+    files[1].write_bytes(b"")
+    frames = read_all(tmp_path / "u_*.h5", {"fields": {"u": {"axes": ["y", "x"]}}})
+    assert [frame.iteration for frame in frames] == steps
+
+
 @pytest.mark.parametrize(("shift", "cause"), [(0, "the same time"), (0.5, "the same period")])
 def test_two_series_in_a_folder_are_not_mixed(tmp_path, shift, cause):
     for n in range(3):

@@ -101,6 +101,12 @@ def test_a_valid_range_of_floats_applies_to_unpacked_integers(tmp_path):
     np.testing.assert_array_equal(values_of(path), np.where(u > 300, np.nan, u / 2))
 
 
+def test_a_stale_valid_range_of_the_time_loses_no_output(tmp_path):
+    with netCDF4.Dataset(write_cf(tmp_path / "a.nc", range(5)), "a") as file:
+        file["time"].valid_max = 2
+    assert len(read_all(tmp_path / "a.nc", LAYOUT | {"time": "time"})) == 5
+
+
 def test_compression_filters_need_no_plugin_path(tmp_path, monkeypatch):
     u = heat(3).round()
     with netCDF4.Dataset(write_cf(tmp_path / "a.nc", range(3), u), "a") as file:

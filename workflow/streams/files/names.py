@@ -45,6 +45,15 @@ def glob_files(pattern: Path) -> list[Path]:
     return sorted(files, key=lambda file: natural_order(str(file)))
 
 
+def with_numbers(files: Sequence[Path]) -> dict[int, Path]:
+    """Number a glob's files as their names do, so that a missing one shows, or else count them."""
+    numbers = _only_varying_number(files)
+    whole = {int(number) for number in numbers if number.is_integer() and number >= 0}
+    if len(whole) < len(files) or any(map(is_named_by_time, files)):
+        return dict(enumerate(files))
+    return dict(sorted(zip(map(int, numbers), files, strict=True)))
+
+
 def natural_order(name: str) -> list[Any]:
     """A sort key that puts "run2" before "run10"."""
     return [int(part) if i % 2 else part for i, part in enumerate(re.split(r"(\d+)", name))]

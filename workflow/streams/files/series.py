@@ -19,6 +19,7 @@ from workflow.streams.files.names import (
     is_named_by_time,
     name_prefix,
     names_give_order,
+    with_numbers,
 )
 
 ENDINGS = {
@@ -89,13 +90,13 @@ def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
 
 
 def numbered_files(pattern: Path) -> dict[int, Path]:
-    """Return a pattern's files by iteration, in order. Those of a glob are counted.
+    """Return a pattern's files by iteration, in order. For a glob, see `with_numbers`.
 
     Raises:
         ConfigError: Two files share a number.
     """
     if not PATTERN.search(pattern.name):
-        return dict(enumerate(_glob_outputs(pattern)))
+        return with_numbers(_glob_outputs(pattern))
     files: dict[int, Path] = {}
     for file, number in _matches(pattern).items():
         if number in files:
@@ -146,7 +147,8 @@ def similar_files(pattern: Path, files: Sequence[Path]) -> list[Path]:
     prefixes = tuple({name_prefix(file) for file in files})
     others = sorted(set(_entries(pattern.parent)) - set(files))
     alike = (f for f in others if f.name.startswith(prefixes) and not f.name.startswith("."))
-    return [f for f in alike if files[0].suffix in f.suffixes or engine_of_content(f)]
+    alike = (f for f in alike if f.is_file() or engine_of_content(f))
+    return [f for f in alike if files[0].suffix in (f.suffix, *f.suffixes) or engine_of_content(f)]
 
 
 def _files_of(source: Path) -> list[Path]:

@@ -73,6 +73,11 @@ class Decoder:
         return value + 256**stored.dtype.itemsize if self._unsigned and value < 0 else value
 
 
+def coordinate_decoder(attributes: Mapping[str, Any]) -> Decoder:
+    """Return a decoder without valid ranges. Those of times are stale once files are joined."""
+    return Decoder({k: value for k, value in attributes.items() if not k.startswith("valid_")})
+
+
 def unit_label(attributes: Mapping[str, Any]) -> str:
     """Return the unit that an array's attributes state, or ""."""
     given = (attributes.get(key) for key in ("units", "unit", "Units", "Unit", "UNITS"))

@@ -54,7 +54,6 @@ class FileOrder:
             ConfigError: A glob matches more than one series, or nothing gives their order.
         """
         layout, numbered = self._layout, not is_glob(pattern)
-        self.by_name &= numbered
         if layout.files == "trajectories":
             return list(files)
         if not (layout.time or layout.step or layout.placeholders & {"step", "time"}):
@@ -66,7 +65,7 @@ class FileOrder:
                 )
             return list(files)
         files = [file for file in files if not is_blank(file)]
-        if self.by_name:
+        if numbered and self.by_name:
             sampled = files[:: 1 + len(files) // SAMPLED]
             times = list(self._times(sampled).values())
             has_restarted = len(set(times)) < len(times)

@@ -14,7 +14,7 @@ import numpy as np
 from workflow.errors import DataError
 from workflow.plugins import suggest_name
 from workflow.streams.files.names import natural_order
-from workflow.streams.layouts.decoding import Decoder
+from workflow.streams.layouts.decoding import Decoder, coordinate_decoder
 from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import Store, whole
 from workflow.streams.layouts.times import reference_s, unit_s
@@ -47,7 +47,7 @@ class Outputs:
     def __init__(self, store: Store, layout: SourceLayout) -> None:
         self.store, self.layout = store, layout
         self.attributes_of = lru_cache(maxsize=256)(store.attributes_of)
-        self.decoder_of = lru_cache(maxsize=64)(lambda name: Decoder(self.attributes_of(name)))
+        self.decoder_of = lru_cache(maxsize=64)(lambda n: coordinate_decoder(self.attributes_of(n)))
         self.small = lru_cache(maxsize=64)(lambda name: _small(store, name))
         self.unit_of = lru_cache(maxsize=64)(lambda name: unit_s(self.attributes_of(name)))
         self.reference_of = lru_cache(maxsize=64)(lambda n: reference_s(self.attributes_of(n)))

@@ -421,7 +421,7 @@ class AdiosReader(StepReader):
             self._warnings.warn("group-based", GROUP_BASED)
 
     def _load_declared(self, outputs: OutputSequence, step: ArrayStep, number: int) -> None:
-        is_numbered = self._files.is_series and self._order is None
+        is_numbered = self._files.is_series and (self._order is None or self._order.by_name)
         in_name = self._files.number + number if is_numbered else None
         if not outputs.has_begun:
             shapes = {name: info.shape for name in step.names() if (info := step.info(name))}

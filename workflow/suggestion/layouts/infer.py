@@ -71,7 +71,7 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     clock.replace_coarse_time(survey, draft)
     if is_glob(path) and not (layout.time or layout.step or "files" in draft.keys):
         draft.notes.append(
-            "the data has no time, so the files are counted in the order of their names"
+            "the data has no time, so the files are read in the order of their names"
         )
     changes = find_changes(path, engine, _validated(draft, survey))
     _mark_static(draft, changes)

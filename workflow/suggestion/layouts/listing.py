@@ -17,7 +17,7 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.files.series import is_series
-from workflow.streams.layouts.decoding import Decoder
+from workflow.streams.layouts.decoding import coordinate_decoder
 from workflow.streams.layouts.formats import open_store
 from workflow.streams.layouts.store import ArrayInfo, Store
 from workflow.streams.openpmd.step import Span
@@ -50,8 +50,8 @@ class Entry:
 
     @cached_property
     def decoded(self) -> Array:
-        """The `values` unpacked, and with NaN for invalid ones."""
-        return Decoder(self.attributes)(self.values)
+        """The `values` unpacked, and with NaN for fill values."""
+        return coordinate_decoder(self.attributes)(self.values)
 
     @property
     def is_vector(self) -> bool:
