@@ -225,6 +225,19 @@ def test_absent_parts_of_a_virtual_dataset_are_invalid(tmp_path, caplog, rows, f
     assert ("rank1.h5 is missing" in caplog.text) == (fault not in ("mapping", None))
 
 
+def test_a_rank_may_lag_in_an_unlimited_virtual_dataset(tmp_path):
+    expected, endless = heat(3, (2, 8)), slice(0, h5py.h5s.UNLIMITED)
+    expected[:, 0, 0], expected[2, 1] = 0, np.nan
+    layout = h5py.VirtualLayout(expected.shape, "f8", maxshape=(None, 2, 8))
+    for rank in range(2):
+        with h5py.File(tmp_path / f"rank{rank}.h5", "w") as file:
+            own = file.create_dataset("u", data=expected[: 3 - rank, rank], maxshape=(None, 8))
+            layout[endless, rank] = h5py.VirtualSource(own)[endless]
+    with h5py.File(tmp_path / "all.h5", "w") as file:
+        file.create_virtual_dataset("u", layout)
+    np.testing.assert_array_equal(values_of(tmp_path / "all.h5"), expected)
+
+
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("written", [1, 2])
 def test_absent_zarr_chunks_are_named(tmp_path, caplog, version, written):

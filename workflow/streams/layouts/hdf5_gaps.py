@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
@@ -16,6 +16,16 @@ from workflow.streams.layouts.store import uniform_chunks, warn_once
 from workflow.types import Array
 
 MAX_DEPTH = 4  # of virtual datasets whose sources are virtual too
+
+
+class _Source(NamedTuple):
+    """A dataset that fills the selection `vspace` of a virtual one, with this many `cells`."""
+
+    file_name: str
+    dset_name: str
+    vspace: Any
+    src_space: Any
+    cells: int
 
 
 def open_hdf5(path: Path) -> Any:
@@ -54,7 +64,7 @@ class Gaps:
         self._fill = 0 if dataset.dtype.kind == "V" else dataset.fillvalue
         self._fills = {self._fill}  # including those of incomplete sources
         load_filters(dataset)
-        sources = dataset.virtual_sources() if self._is_virtual else ()
+        sources = list(_sources(dataset)) if self._is_virtual else []
         self._covered = [source.vspace for source in sources if self._is_whole(source)]
         self._sources = len(sources)
 
@@ -90,7 +100,7 @@ class Gaps:
         self._dataset.id.chunk_iter(lambda chunk: corners.add(chunk.chunk_offset))
         return corners
 
-    def _is_whole(self, source: Any) -> bool:
+    def _is_whole(self, source: _Source) -> bool:
         """Return whether a source of a virtual dataset exists and has no gaps of its own."""
         own = Path(self._dataset.file.filename)
         named = own if source.file_name == "." else Path(source.file_name)
@@ -111,12 +121,35 @@ class Gaps:
         return False
 
 
-def _is_large_enough(dataset: Any, source: Any) -> bool:
+def _sources(dataset: Any) -> Iterator[_Source]:
+    """Like h5py's `virtual_sources`, which fails if a selection is unlimited."""
+    settings = dataset.id.get_create_plist()
+    for i in range(settings.get_virtual_count()):
+        selection = settings.get_virtual_vspace(i)
+        if _is_unlimited(selection):
+            axes = map(np.arange, dataset.shape)
+            masks = map(_in_blocks, axes, *selection.get_regular_hyperslab())
+            cells = math.prod(int(mask.sum()) for mask in masks)
+        else:
+            cells = selection.get_select_npoints()
+        if cells:
+            names = settings.get_virtual_filename(i), settings.get_virtual_dsetname(i)
+            yield _Source(*names, selection, settings.get_virtual_srcspace(i), cells)
+
+
+def _is_unlimited(selection: Any) -> bool:
+    is_slab = selection.get_select_type() == h5py.h5s.SEL_HYPERSLABS
+    parts = (
+        selection.get_regular_hyperslab() if is_slab and selection.is_regular_hyperslab() else ()
+    )
+    return any(h5py.h5s.UNLIMITED in part for part in parts)
+
+
+def _is_large_enough(dataset: Any, source: _Source) -> bool:
     selection = source.src_space
-    if selection.get_select_type() != h5py.h5s.SEL_HYPERSLABS:
-        return bool(dataset.size >= source.vspace.get_select_npoints())
-    ends = zip(selection.get_select_bounds()[1], dataset.shape, strict=True)
-    return all(last < length or last >= h5py.h5s.UNLIMITED - 1 for last, length in ends)
+    if selection.get_select_type() != h5py.h5s.SEL_HYPERSLABS or _is_unlimited(selection):
+        return bool(dataset.size >= source.cells)
+    return bool(np.less(selection.get_select_bounds()[1], dataset.shape).all())
 
 
 def _selected(selection: Any, where: tuple[slice, ...]) -> Iterator[Any]:
