@@ -70,7 +70,7 @@ def with_memory(inputs: Tensor, *, order: int, frames: int, channels: int) -> Te
         frames: Those of a history, or order + 1 for a recurrent state.
         channels: Of one frame.
     """
-    history = inputs[:, : frames * channels].unflatten(1, (frames, channels))
+    history = torch.unflatten(inputs[:, : frames * channels], 1, (frames, channels))
     if frames == order + 1:
         coefficients = history[:, :-1] - history[:, -1:]
     else:

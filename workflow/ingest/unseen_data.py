@@ -89,7 +89,9 @@ def layout_of(
             f"{series} needs a layout: {e} Write a config with `billow init --from {series}`, and "
             "name that in its place."
         ) from e
-    return layout
+    if declared is None:
+        return layout
+    return layout.model_copy(update={"ascending": declared.ascending})  # the model's cell order
 
 
 def find_simulations(

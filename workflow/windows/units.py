@@ -15,6 +15,8 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"\.(?=[A-Za-z])(?![eE]-?\d)": " ",
 }
 MAX_LENGTH = 80  # of a text that may be a unit
+# Pint evaluates its input, so a file's "9**9**9" would never end. Units have small, plain powers.
+LARGE_POWER = re.compile(r"(\^|\*\*)(?!\s*\(?[-+]?\d\d?(\.\d+|/\d)?\)?(?!\d|[\s)]*(\^|\*\*)))")
 
 
 @lru_cache(maxsize=1024)
@@ -39,6 +41,8 @@ def _in_base_units(text: str) -> Any:
         return None
     for spelling, replacement in SPELLINGS.items():
         text = re.sub(spelling, replacement, text)
+    if LARGE_POWER.search(text):
+        return None
     registry = _registry()
     try:
         return registry.Quantity(text).to_base_units()

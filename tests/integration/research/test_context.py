@@ -71,10 +71,11 @@ def remembers(output, target, *, context):
     return (output - target).square().mean()
 
 
-def test_spacing_and_time_step_follow_coarsening_and_stride():
+@pytest.mark.parametrize("source", [[], ["source.ensemble=null"]])
+def test_spacing_and_time_step_follow_coarsening_and_stride(source):
     seen.clear()
     coarsen = {"use": "transforms.fields:Coarsen", "factor": [1, 3]}
-    run(config(coarsen, {**NEXT, "stride": 2, "unroll": 2}, loss=remembers))
+    run(config(coarsen, {**NEXT, "stride": 2, "unroll": 2}, loss=remembers), *source)
     assert {(spacing, *dt, len(shape)) for spacing, dt, shape in seen} == {((2.0, 1.5), 0.5, 4)}
 
 

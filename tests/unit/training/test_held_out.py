@@ -85,7 +85,7 @@ def test_one_member_covers_all_boxes_and_more_than_its_first_output(outputs):
         member = Member(index=3, step=step, held_out=True)
         held.add([replace(sample(step, box), member=member) for box in range(8)])
     assert evaluated_boxes(held, 64) == set(range(8))
-    assert len(held.samples()) <= 16
+    assert min(32, 8 * outputs) <= len(held.samples()) <= 64
     assert held.samples()[-1].iteration >= outputs // 2
 
 

@@ -196,11 +196,11 @@ def _produced(
     for frames in producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
         if plan.records is None:
             chains.check(plan.chain, producer.offers())
-        if not selection.tiles:
+        if not (selection.tiles or wants_context(plan.model)):
             records = chains.offered_records(plan.chain, producer.offers())
             yield [_copy_records(frame, records) for frame in frames]
             continue
-        # Only a reader can cut tiles.
+        # Only a reader can cut tiles, and give the boxes their cell size.
         stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
         stream.put(frames)
         arrival = stream.reader().poll()
