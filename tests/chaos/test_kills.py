@@ -72,6 +72,7 @@ def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(r
     assert {"transform-0": [0, 1]} in deals  # the survivor took all boxes
 
 
+@pytest.mark.slow
 def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(
     run_small, reference_run, moment
 ):

@@ -24,13 +24,8 @@ from workflow.training.replay.batch_scheduler import BatchScheduler
 SCHEDULES, BATCH = 300, 50
 
 
-@pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(first, marks=[pytest.mark.slow] if first else [])
-        for first in range(0, SCHEDULES, BATCH)
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, SCHEDULES, BATCH))
 def test_schedules(first):
     summaries = [check(seed) for seed in range(first, first + BATCH)]
     assert any(one["restarts"] for one in summaries)

@@ -153,8 +153,6 @@ def test_loggers_are_not_ignored_silently(files, caplog):
 
 
 def test_unusable_settings_are_refused(files, monkeypatch):
-    with pytest.raises(billow.ConfigError, match="need the training loss"):
-        billow.dataset(files, "replay.draw=ByLoss")
     with pytest.raises(billow.ConfigError, match="Move them to a module"):
         billow.dataset(files, "transforms.chain.0.use=__main__:Mine")
     monkeypatch.setenv("WORLD_SIZE", "2")

@@ -16,9 +16,9 @@ from transforms.select import Boxes
 from transforms.subsample import Subsample, draw, draw_by_weight
 from workflow import streams
 from workflow.errors import DataError
-from workflow.evaluation.evaluate import read_frames
 from workflow.ingest import chain as chains
 from workflow.ingest.messages import TransformRequest
+from workflow.ingest.offline import read_frames
 from workflow.ingest.tiles import tiled
 from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.memory import MemoryStream

@@ -80,6 +80,7 @@ def test_coordinates_are_invertible():
     torch.testing.assert_close(to_moments(to_coordinates(*moments)), moments)
 
 
+@pytest.mark.slow
 def test_the_posterior_is_calibrated_although_its_members_can_memorise(generator):
     def pairs(rows):
         signal, noise = (torch.randn(rows, n, generator=generator) for n in (2, 120))
@@ -111,6 +112,7 @@ def test_the_posterior_is_calibrated_although_its_members_can_memorise(generator
 
 
 @pytest.mark.parametrize("directions", [(1, 1, 1, -1), (-1, -1, -1, -1)])
+@pytest.mark.slow
 def test_a_direction_is_inferred_if_one_fold_or_every_fold_has_it(directions, generator):
     sign = torch.tensor(directions).repeat(6)[:, None].float()
 

@@ -160,6 +160,7 @@ def test_a_writer_that_ends_late_does_not_speak_for_the_one_after_it(tmp_path):
     assert note.life() is WriterState.CLOSED
 
 
+@pytest.mark.slow
 def test_a_writer_that_ends_right_after_its_goodbye_is_never_taken_for_lost(tmp_path):
     for n in range(50):
         note = WriterStatusFile(file=tmp_path / f"{n}.writer")
