@@ -40,7 +40,7 @@ from workflow.types import Sample
 from workflow.utils.progress import Progress
 
 KEPT = Path("runs") / "bench-khi-3d"
-UNSEEN_SEED = 2001
+UNSEEN_SEED = 1001
 DRAWS = 19  # per box; the second lowest and second highest bound an interval of 80 %
 EVERY = 3  # outputs between those that are scored, as neighbours are alike
 BELOW_CUTOFF = 384  # frequencies up to 30 omega_pe; the flows' cutoffs are at 41 and 62
