@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
-import shutil
 import sys
 import time
 from collections import Counter
@@ -27,8 +25,7 @@ from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
 from workflow.driver.planning.plan import Plan
 from workflow.errors import CheckpointError, DataError
 from workflow.ingest import chain as chains
-from workflow.monitor import tensorboard
-from workflow.monitor.overview_reader import EVERY_BYTES, OverviewReader
+from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import sanitise
 from workflow.runtime.memory import MIB
 from workflow.scores import verdict
@@ -50,26 +47,18 @@ BACKLOG_BYTES = 2**26  # of the journal; the display skips a longer backlog
 
 
 class RunDisplay:
-    """Displays a live run from its journal and exports the events to TensorBoard."""
+    """Displays a live run from its journal."""
 
     def __init__(self, folder: Path, *, plain: bool) -> None:
         self._console = Console(stderr=False)
-        earlier = journal_sizes(folder)
-        if sum(earlier.values()) <= EVERY_BYTES:  # export all of it again, without undone steps
-            shutil.rmtree(folder / tensorboard.FOLDER, ignore_errors=True)
-            earlier = {}
-        self._reader = OverviewReader(folder, known=earlier)
+        self._reader = OverviewReader(folder, known=journal_sizes(folder))
         self._view = self._reader.view
         self._new: Iterator[tuple[Event, str | None, bool]] | None = None  # the backlog
-        self._mirror = tensorboard.make_exporter(folder)
         self._live: Live | None = None
         self._plain = plain or not self._console.is_terminal
         self._every_s = LINE_S if self._plain else REFRESH_S
         self._last = 0.0
         self._console.print(f"run folder: {escape(str(folder))}", soft_wrap=True)
-        if self._mirror is not None:
-            curves = f"tensorboard --logdir {shlex.quote(str(folder / tensorboard.FOLDER))}"
-            self._console.print(f"curves: {escape(curves)} --reload_multifile true", soft_wrap=True)
 
     def __enter__(self) -> RunDisplay:
         if not self._plain:
@@ -87,8 +76,6 @@ class RunDisplay:
             self._show(time.monotonic(), within_s=math.inf)
         if self._live is not None:
             self._live.__exit__(kind, error, trace)
-        if self._mirror is not None:
-            self._mirror.close()
 
     def turn(self) -> None:
         """Refresh the display if it is due. The driver calls this on every poll."""
@@ -107,17 +94,13 @@ class RunDisplay:
                 )
         until = time.monotonic() + within_s
         self._new = self._new or self._reader.each()
-        for event, note, new in self._new:
+        for _, note, new in self._new:
             if new and note is not None and self._live is None:
                 print(f"  {note}")
-            if new and self._mirror is not None:
-                self._mirror.feed(event)
             if time.monotonic() > until:
                 break
         else:
             self._new = None
-        if self._mirror is not None:
-            self._mirror.save_counters()
         if self._live is not None:
             self._live.update(self._view.render(), refresh=True)
         else:

@@ -168,4 +168,4 @@ def _tensorboard() -> str:
     version = _version("tensorboard")
     if version is None:
         raise ImportError(f"not installed. Run: {install_command('tensorboard')}")
-    return f"curves are exported, tensorboard {version}"
+    return f"tensorboard {version}, for billow.loggers:TensorBoard"

@@ -6,7 +6,7 @@ journal/        *.jsonl, one file per process
 checkpoints/    weights, optimizer, normalisation
 recording/      an archive for each restart of the stream, if source.record is set
 telemetry/      counters of all hosts, and the diagnosis
-tensorboard/    export of the journal, if the extra is installed
+tensorboard/    event files of the TensorBoard logger
 stream/ logs/   the streams' contact files, and process output
 snapshots/      caches of a long journal's overview and charts
 page.url        address of the live page

@@ -32,7 +32,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
-from workflow.monitor import snapshot_folder, tensorboard
+from workflow.monitor import snapshot_folder
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawSamples
 from workflow.runtime.executor import Executor
@@ -205,8 +205,8 @@ def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
     for step in best_steps(saved.path) - {saved.facts["step"]}:
         with suppress(FileNotFoundError, FileExistsError):
             shutil.copytree(checkpoint_path(saved.home, step), checkpoint_path(folder, step))
-    # The first two are slow to rebuild from a long journal.
-    for name in (snapshot_folder.FOLDER, tensorboard.FOLDER, images.FOLDER):
+    # Snapshots are slow to rebuild from a long journal.
+    for name in (snapshot_folder.FOLDER, images.FOLDER):
         if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
             with suppress(OSError):  # the original may be running
                 shutil.copytree(saved.home / name, folder / name, symlinks=True)
