@@ -7,6 +7,7 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md"), *ROOT.glob("*/data/README.md")])
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.S | re.M)
+NOT_RUN = re.compile(r"^<!-- Not run by the docs tests: [^\n]+ -->\n" + FENCE.pattern, FENCE.flags)
 
 
 def name(page):
@@ -16,6 +17,11 @@ def name(page):
 def blocks(page):
     """Return the (language, code) of each fenced block."""
     return FENCE.findall(page.read_text(encoding="utf-8"))
+
+
+def followed_blocks(page):
+    """Return the blocks without those that a comment excludes from being run."""
+    return FENCE.findall(NOT_RUN.sub("", page.read_text(encoding="utf-8")))
 
 
 def prose(page):

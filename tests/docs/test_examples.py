@@ -13,7 +13,7 @@ import psutil
 import pytest
 import yaml
 
-from tests.docs.pages import DOCS, PAGES, ROOT, blocks, file_name, name
+from tests.docs.pages import DOCS, PAGES, ROOT, blocks, file_name, followed_blocks, name
 from tests.integration.test_wheel import clean_environment
 from tests.integration.test_wheel import executable as executable
 from tests.integration.test_wheel import wheel as wheel
@@ -25,17 +25,14 @@ from workflow.state.journal import read_journal, run_file
 pytestmark = pytest.mark.slow
 
 TUTORIAL = DOCS / "tutorial.md"
-
-
-def is_runnable(language, code):
-    return language in ("sh", "python") and not code.startswith("# Not run by the docs tests: ")
-
+RUNNABLE = ("sh", "python")
 
 # The generated config reference only illustrates syntax; its command is parsed, not run.
 GUIDES = [
     page
     for page in PAGES
-    if page not in (TUTORIAL, DOCS / "config.md") and any(is_runnable(*b) for b in blocks(page))
+    if page not in (TUTORIAL, DOCS / "config.md")
+    and any(language in RUNNABLE for language, _ in followed_blocks(page))
 ]
 FRAGMENTS = [
     pytest.param(code, id=f"{page.stem}-{index}")
@@ -54,10 +51,10 @@ def follow(page, folder, programs, **variables):
     path = os.pathsep.join([str(programs), os.environ["PATH"]])
     options = {"cwd": folder, "env": {**clean_environment(), "PATH": path, **variables}}
     printed = []
-    for language, code in blocks(page):
+    for language, code in followed_blocks(page):
         if file := file_name(code):
             (folder / file).write_text(code)
-        elif is_runnable(language, code):
+        elif language in RUNNABLE:
             command = ["bash", "-euo", "pipefail"] if language == "sh" else [programs / "python"]
             with started(folder, "-c", code, command=command, **options) as process:
                 assert process.wait(timeout=300) == 0, f"{code}\n{process.output()}"
