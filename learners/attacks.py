@@ -19,7 +19,11 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class SignFlip:
-    """Negate the gradient and multiply it by `scale`."""
+    """Negate the gradient and multiply it by `scale`.
+
+    Attributes:
+        scale: Factor on the negated gradient.
+    """
 
     scale: float = 1.0
 
@@ -29,7 +33,11 @@ class SignFlip:
 
 @dataclass(frozen=True, kw_only=True)
 class GaussianNoise:
-    """Add Gaussian noise whose standard deviation is `scale` times the gradient's RMS."""
+    """Add Gaussian noise whose standard deviation is `scale` times the gradient's RMS.
+
+    Attributes:
+        scale: Size of the noise relative to the gradient.
+    """
 
     scale: float = 1.0
 
@@ -40,7 +48,11 @@ class GaussianNoise:
 
 @dataclass(frozen=True, kw_only=True)
 class NotANumber:
-    """Set a random fraction `share` of the values (at least one) to NaN in each step."""
+    """Set a random fraction `share` of the values (at least one) to NaN in each step.
+
+    Attributes:
+        share: Fraction of the values to replace.
+    """
 
     share: float = 1.0
 
@@ -53,7 +65,11 @@ class NotANumber:
 
 @dataclass(frozen=True, kw_only=True)
 class Infinite:
-    """Set a random fraction `share` of the values (at least one) to infinity in each step."""
+    """Set a random fraction `share` of the values (at least one) to infinity in each step.
+
+    Attributes:
+        share: Fraction of the values to replace.
+    """
 
     share: float = 1.0
 
@@ -74,7 +90,11 @@ class Denormal:
 
 @dataclass(frozen=True, kw_only=True)
 class Constant:
-    """Replace every element of the gradient with `value`."""
+    """Replace every element of the gradient with `value`.
+
+    Attributes:
+        value: The value to send.
+    """
 
     value: float
 
@@ -84,7 +104,11 @@ class Constant:
 
 @dataclass(frozen=True, kw_only=True)
 class OldGradient:
-    """Send the learner's gradient from `age` steps ago, or the oldest one available."""
+    """Send the learner's gradient from `age` steps ago, or the oldest one available.
+
+    Attributes:
+        age: Age of the gradient, in training steps.
+    """
 
     age: int
     _past: dict[int, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -98,7 +122,11 @@ class OldGradient:
 
 @dataclass(frozen=True, kw_only=True)
 class OldWeights:
-    """Compute the gradient with the weights from `age` steps ago."""
+    """Compute the gradient with the weights from `age` steps ago.
+
+    Attributes:
+        age: Age of the weights, in training steps.
+    """
 
     age: int
     _past: dict[int, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -120,6 +148,9 @@ class WrongPairs:
 
     This is the unlabelled analogue of label flipping: for example, each particle cloud is paired
     with another cloud's spectrum.
+
+    Attributes:
+        array: Name of the sample array to roll.
     """
 
     array: str
@@ -140,6 +171,9 @@ class Forged:
     """Apply `attack` but report the digest of the true gradient.
 
     The forgery passes the vote and is detected by the reducer.
+
+    Attributes:
+        attack: The attack to apply.
     """
 
     attack: Attack
@@ -154,7 +188,13 @@ class Forged:
 
 @dataclass(frozen=True, kw_only=True)
 class InOneLayer:
-    """Apply `attack` only between `begin` and `end`, given as fractions of the gradient."""
+    """Apply `attack` only between `begin` and `end`, given as fractions of the gradient.
+
+    Attributes:
+        attack: The attack to apply.
+        begin: Start of the attacked part, from 0 to 1.
+        end: End of the attacked part, from 0 to 1.
+    """
 
     attack: Attack
     begin: float = 0.0
@@ -175,7 +215,12 @@ class InOneLayer:
 
 @dataclass(frozen=True, kw_only=True)
 class Sometimes:
-    """Apply `attack` in a random fraction `share` of the steps."""
+    """Apply `attack` in a random fraction `share` of the steps.
+
+    Attributes:
+        attack: The attack to apply.
+        share: Probability that a step is attacked.
+    """
 
     attack: Attack
     share: float = 0.2
@@ -193,6 +238,10 @@ class Equivocate:
     """Send the result of `attack` to `peers` of the aggregators, and the true gradient to the rest.
 
     It has an effect only on the direct all-reduce, where a gradient goes to several peers.
+
+    Attributes:
+        attack: The attack to apply.
+        peers: Number of aggregators that receive the false gradient.
     """
 
     attack: Attack = field(default_factory=SignFlip)

@@ -57,6 +57,11 @@ class SpectrumInversion:
         flow: The invertible network.
         spectrum_noise: Noise added to the flow's input spectra in training, in standard deviations.
         spectrum_slope: Random tilt of the upper half of those spectra, in standard deviations.
+        spectrum_weight: Weight of the `spectrum` term.
+        posterior_weight: Weight of the `posterior` term.
+        latent_mmd_weight: Weight of the `latent_mmd` term.
+        reverse_mmd_weight: Weight of the `reverse_mmd` term.
+        cycle_weight: Weight of the `cycle` term.
     """
 
     spectra: Mapping[str, int] = field(default_factory=lambda: {"spectrum": 64})

@@ -26,7 +26,7 @@ from workflow.types import Array
 class CounterBeams(Setup):
     """Two equal counter-streaming electron beams, with ions at rest.
 
-    See `producers.settings.SimulationSettings` for the common settings.
+    It inherits the common settings of `producers.settings.SimulationSettings`.
 
     Attributes:
         along: Beam axis.

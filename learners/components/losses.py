@@ -16,6 +16,9 @@ class RelativeError(nn.Module):
     Fields (batch, channels, *grid) then count equally whatever their amplitude. A standard
     deviation below `floor`, in normalised units, is replaced by it. Cells that are not `valid` are
     left out.
+
+    Args:
+        floor: Smallest standard deviation to divide by.
     """
 
     def __init__(self, floor: float = 1e-3) -> None:

@@ -32,6 +32,9 @@ class Krum:
 
     See Blanchard et al. 2017. The neighbour count follows Allouah et al. 2023 (arXiv 2302.01772),
     whose bound requires only k > 2f.
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
     """
 
     max_byzantine: int
@@ -60,7 +63,11 @@ class Krum:
 
 @dataclass(frozen=True, kw_only=True)
 class MultiKrum:
-    """Average the k - f gradients with the best Krum scores. Requires k > 2f."""
+    """Average the k - f gradients with the best Krum scores. Requires k > 2f.
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
+    """
 
     max_byzantine: int
 
@@ -90,6 +97,9 @@ class Bulyan:
 
     In each coordinate, the 2f values farthest from the median are dropped. Requires k >= 4f + 3
     (El Mhamdi et al. 2018, arXiv 1802.07927).
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
     """
 
     max_byzantine: int
@@ -115,6 +125,9 @@ class MinimumDiameter:
 
     Ties go to the smallest sum of squared distances. The search is exhaustive and raises DataError
     beyond 20,000 subsets. Requires k > 2f.
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
     """
 
     max_byzantine: int

@@ -61,6 +61,9 @@ class TrimmedMean:
     """The coordinate-wise mean without the `trim` lowest and `trim` highest values.
 
     See Yin et al. 2018, arXiv 1803.01498. Raises DataError unless k > 2 x trim.
+
+    Attributes:
+        trim: Values dropped at each end, which is the number of Byzantine workers tolerated.
     """
 
     by_column: ClassVar[bool] = True
@@ -86,6 +89,9 @@ class MeanAroundMedian:
     """The coordinate-wise mean without the `max_byzantine` values farthest from the median.
 
     See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x `max_byzantine`.
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
     """
 
     by_column: ClassVar[bool] = True

@@ -92,7 +92,10 @@ class Mesh:
 
 @dataclass(frozen=True)
 class Cheapest:
-    """Chooses the direct, ring or grid plan estimated to be fastest on the measured links."""
+    """The default: a run uses the direct all-reduce, or a grid if it has many learners.
+
+    `plan` returns the direct, ring or grid plan estimated to be fastest on the given links.
+    """
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         costs = links.latency_s, links.bytes_per_s, links.switch, frozenset(links.slower.items())
