@@ -1,5 +1,7 @@
 """Loggers for the config's `loggers`, as in `{use: "billow.loggers:MLflow"}`."""
 
-from workflow.loggers.trackers import MLflow, WandB
+from workflow.loggers.mlflow import MLflow
+from workflow.loggers.tensorboard import TensorBoard
+from workflow.loggers.wandb import WandB
 
-__all__ = ["MLflow", "WandB"]
+__all__ = ["MLflow", "TensorBoard", "WandB"]

@@ -5,8 +5,7 @@ python -m benchmarks.pipeline.journal [--seconds S] [--events N]        (or `bil
 Events are emitted at 1,000 per second, first in bursts of ten, as by a busy driver, then singly.
 Other work in between leaves the caches cold. Overhead is CPU time divided by wall time, for the
 emitting thread (which delays the run; the cost of empty calls is subtracted) and for the writer
-thread. The last two rows cover rereading the events in the same process for the terminal display
-and exporting them to TensorBoard, if it is installed.
+thread. The last row covers rereading the events in the same process for the terminal display.
 
 The load test reads N events, three quarters of them losses with their terms, with
 `workflow.load_run`. Its baseline calls `json.loads` on each line and builds one array per field.
@@ -30,7 +29,6 @@ import numpy as np
 
 from benchmarks.common.rows import row, show, timed
 from workflow import load_run
-from workflow.monitor.tensorboard import make_exporter
 from workflow.monitor.terminal import LiveView
 from workflow.state.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
 from workflow.state.journal_reader import tail
@@ -106,18 +104,12 @@ def _write_by_hand(file: TextIO, events: list[Event]) -> None:
 
 
 def followed(folder: Path, seconds: float) -> Iterator[dict[str, Any]]:
-    """Shares of the time that a terminal view and a mirror take for what was written. [%]"""
+    """Share of the time that a terminal view takes for what was written. [%]"""
     began = time.thread_time()
     new, view = tail(folder).new(), LiveView(folder)
     view.take(new)
     shown = time.thread_time()
     yield row("reread for the terminal display", "% of time", 100 * (shown - began) / seconds)
-    if (mirror := make_exporter(folder)) is not None:
-        for event in new:
-            mirror.feed(event)
-        mirror.close()
-        taken_s = time.thread_time() - shown
-        yield row("export to TensorBoard", "% of time", 100 * taken_s / seconds)
 
 
 def loads(folder: Path, events: int) -> list[dict[str, Any]]:

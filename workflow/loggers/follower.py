@@ -9,118 +9,154 @@ from __future__ import annotations
 import faulthandler
 import fcntl
 import json
-import logging
 import os
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
+from workflow.loggers.delivery import Delivery
 from workflow.loggers.metrics import StepMetrics
-from workflow.loggers.progress import LoggerProgress
-from workflow.state import images
-from workflow.state.journal import Event, decode
-from workflow.utils.tracebacks import describe_error
+from workflow.loggers.progress import Entry, LoggerProgress
+from workflow.state.journal import RollbackFilter, decode
 
-log = logging.getLogger(__name__)
-
-POLL_S = 0.2
-SAVE_S = 2.0  # between calls of `flush`, after which the progress is saved
-HUNG_S = 600.0  # in one call after the run's end, when nobody else would end this process
-TRACEBACKS = 10  # that are written to the log
+FLUSH_S = 1.0  # between calls of `flush`, after which the progress is saved
+MAX_PAUSE_S = 10.0  # between attempts; the pause doubles with each failure
+MAX_REFUSED = 20  # entries in a row, after which the rest waits in the journal
+RETRIES = 5  # after the run's end, `FLUSH_S` apart
+HUNG_S = 600.0  # without progress after the run's end, when nobody else would end this process
 NICENESS = 5
 
 
 class Follower:
-    """Passes the steps in a journal to a logger."""
+    """Passes the entries of a journal to a logger, and repeats the calls that fail.
 
-    def __init__(self, journal: Path, file: Path) -> None:
-        self._journal, self._file, self._saved_at = journal, file, time.monotonic()
-        self._progress = LoggerProgress.read(file)
-        self._progress.errors, self._progress.error = 0, ""
-        self._end: dict[str, Any] | None = None
-        self._logger: Any = None
+    The position is saved only after a successful `flush`, so the next start of the run sends
+    whatever this process could not.
+    """
 
-    def run(self, spec: dict[str, Any], config: dict[str, Any]) -> None:
-        """Serve the logger until it has all of the run. One that cannot start gets nothing."""
-        threading.Thread(target=self._await_end, daemon=True).start()
-        self._progress.write(self._file)
-        try:
-            self._logger = plugins.Call.of(spec, "loggers")()
-        except Exception as e:
-            self._failed("construction", e)
-        self._call("start", config, self._progress.run_id)
-        if not self._progress.errors:
-            self._follow()
-            assert self._end is not None
-            self._call("finish", self._end["summary"])
-        self._progress.write(self._file)
+    def __init__(
+        self, journal: Path, file: Path, spec: dict[str, Any], config: dict[str, Any]
+    ) -> None:
+        self._journal, self._file, self._config = journal, file, config
+        progress = self._progress = LoggerProgress.read(file)
+        progress.errors, progress.error, progress.finished = 0, "", False
+        progress.directory = progress.directory or os.getcwd()
+        self._logger = Delivery(spec, journal.parents[1], progress)
+        self._ended = threading.Event()
+        self._summary: dict[str, Any] = {}
+        self._final_size = 0
+        self.accepted = 0  # entries
+        self._unsent: list[Entry] = []
+        self._flushed = True
+        self._refused = 0  # new entries since the last accepted one
+        self._move_to_progress()
 
-    def _await_end(self) -> None:
-        line = _next_line()
-        lost = {"summary": {"status": "lost"}, "size": self._size()}
-        self._end = json.loads(line) if line.endswith(b"\n") else lost
-        faulthandler.dump_traceback_later(HUNG_S, exit=True)
+    def run(self) -> None:
+        """Serve the logger until it has all of the run, or still fails after the run's end."""
+        self._save()
+        pause_s = FLUSH_S
+        while not self._ended.is_set():
+            pause_s = FLUSH_S if self.catch_up() else min(2 * pause_s, MAX_PAUSE_S)
+            self._ended.wait(pause_s)
+        for left in reversed(range(RETRIES + 1)):
+            complete = self.catch_up()
+            if complete or (self._logger.started and not left):
+                self._progress.finished = self._logger.finish(self._summary) and complete
+            if self._progress.finished or not left:
+                break
+            time.sleep(FLUSH_S)
+        self._save()
+
+    def end(self, summary: dict[str, Any], size: int | None = None) -> None:
+        """Announce the run's end, at `size` bytes of the journal. Any thread may call this."""
+        self._summary, self._final_size = summary, self._size() if size is None else size
+        self._ended.set()
+
+    def catch_up(self) -> bool:
+        """Send what is new and what was refused, and return whether the logger has all of it."""
+        if not self._start() or not (self._flushed or self._flush()):
+            return False
+        self._unsent = [entry for entry in self._unsent if not self._send(entry)]
+        flushed_at = time.monotonic()
+        for entry in self._new_entries():
+            if not self._send(entry):
+                self._unsent.append(entry)
+                self._refused += 1
+            if self._refused >= MAX_REFUSED:
+                break
+            if time.monotonic() > flushed_at + FLUSH_S:
+                if not self._flush():
+                    return False
+                flushed_at = time.monotonic()
+        return self._flush() and not self._unsent
+
+    def _start(self) -> bool:
+        if not self._logger.started:
+            self._logger.start(self._config)
+            self._move_to_progress()
+            self._save()
+        return self._logger.started
+
+    def _move_to_progress(self) -> None:
+        self._position = self._offset = self._progress.offset  # `_offset` is between two steps
+        self._step, self._unsent = self._progress.step, list(self._progress.unsent)
+        self._metrics = StepMetrics(self._logger.every)
 
     def _size(self) -> int:
+        if self._ended.is_set():
+            return self._final_size
         return self._journal.stat().st_size if self._journal.exists() else 0
 
-    def _follow(self) -> None:
-        steps, position = StepMetrics(), self._progress.offset
-        while True:
-            end = self._end
-            if position < (size := self._size() if end is None else end["size"]):
-                position = self._read(steps, position, size)
-            if end is not None:
-                self._save()
-                return
-            if time.monotonic() > self._saved_at + SAVE_S:
-                self._save()
-            time.sleep(POLL_S)
-
-    def _read(self, steps: StepMetrics, position: int, size: int) -> int:
+    def _new_entries(self) -> Iterator[Entry]:
+        """Read to the end of the journal, omitting steps that are already rolled back."""
+        if self._position >= (size := self._size()):
+            return
+        rollbacks = RollbackFilter.of(self._journal, start=self._position, end=size)
         with self._journal.open("rb") as lines:
-            lines.seek(position)
-            while position < size and (line := lines.readline()).endswith(b"\n"):
-                position += len(line)
-                if (event := decode(line)[0]) is not None and (found := steps.take(event)):
-                    self._call("log", *found)
-                    self._progress.step = found[0]
-                elif event is not None and event["event"] == images.EVENT:
-                    self._log_image(event)
-                if not steps.pending():
-                    self._progress.offset = position
-                if time.monotonic() > self._saved_at + SAVE_S:
-                    self._save()
-        return position
+            lines.seek(self._position)
+            while self._position < size and (line := lines.readline()).endswith(b"\n"):
+                event, entry = decode(line)[0], None
+                if event is not None and not rollbacks.undoes(self._position, event):
+                    entry = self._metrics.take(event)
+                self._position += len(line)
+                if not self._metrics.pending():
+                    self._offset = self._position
+                if entry is not None:
+                    yield entry
 
-    def _log_image(self, event: Event) -> None:
-        path = images.find_image(self._journal.parents[1], event.get("file"))
-        if path is not None:
-            self._call("log_image", event["step"], f"callbacks/{event['name']}", path)
+    def _send(self, entry: Entry) -> bool:
+        if accepted := self._logger.send(entry):
+            self._step, self._refused = entry.step, 0
+            self.accepted += 1
+        return accepted
+
+    def _flush(self) -> bool:
+        self._flushed = self._logger.flush()
+        if self._flushed:
+            progress = self._progress
+            progress.offset, progress.step = self._offset, self._step
+            progress.unsent = list(self._unsent)
+        self._save()
+        return self._flushed
 
     def _save(self) -> None:
-        self._call("flush")
-        self._progress.write(self._file)
-        self._saved_at = time.monotonic()
+        with suppress(OSError):  # a full disk need not stop a tracker
+            self._progress.write(self._file)
 
-    def _call(self, method: str, *arguments: Any) -> None:
-        if self._end is not None:
-            faulthandler.dump_traceback_later(HUNG_S, exit=True)
-        try:
-            getattr(self._logger, method, lambda *_: None)(*arguments)
-        except Exception as e:  # a tracker's server may come back
-            self._failed(method, e)
 
-    def _failed(self, where: str, error: Exception) -> None:
-        progress = self._progress
-        progress.errors += 1
-        progress.error = progress.error or f"{where} raised {describe_error(error)}"
-        if progress.errors <= TRACEBACKS:
-            log.error("%s raised", where, exc_info=error)
+def _await_end(follower: Follower) -> None:
+    """Pass on the run's end, and from then on end this process if the logger hangs."""
+    line = _next_line()
+    follower.end(**json.loads(line) if line.endswith(b"\n") else {"summary": {"status": "lost"}})
+    while True:
+        accepted = follower.accepted
+        faulthandler.dump_traceback_later(HUNG_S, exit=True)
+        while follower.accepted == accepted:
+            time.sleep(FLUSH_S)
 
 
 def _next_line() -> bytes:
@@ -131,9 +167,11 @@ def _next_line() -> bytes:
 
 if __name__ == "__main__":
     os.nice(NICENESS)
-    journal, file = map(Path, sys.argv[1:])
+    journal, file = (Path(word).absolute() for word in sys.argv[1:])
     given = json.loads(_next_line())
     with file.with_suffix(".lock").open("w") as lock:
         with suppress(OSError):  # some file systems have no locks
             fcntl.flock(lock, fcntl.LOCK_EX)  # the logger of an earlier start may still be sending
-        Follower(journal, file).run(given["logger"], given["config"])
+        follower = Follower(journal, file, given["logger"], given["config"])
+        threading.Thread(target=_await_end, args=(follower,), daemon=True).start()
+        follower.run()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
+import shlex
 import subprocess
 import threading
 import time
@@ -17,13 +18,12 @@ from workflow import plugins
 from workflow.config.loader import Config
 from workflow.digests import digest_of
 from workflow.errors import ConfigError
-from workflow.loggers.progress import LoggerProgress
+from workflow.loggers.progress import FOLDER, LoggerProgress
 from workflow.state.journal import Journal, encode, run_file
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-FOLDER = "loggers"  # in the run folder
 CHECK_S = 2.0
 BEHIND_S = 60.0  # after which a logger that has not caught up is reported
 FINISH_S = 20.0  # for which the end of a run waits for its loggers
@@ -65,13 +65,13 @@ class LoggerProcess:
         """Report errors, a crash or a backlog, each once."""
         progress = self._progress()
         if progress.error:
-            self._report("failed", f"{progress.error}; training goes on")
+            self._report("failed", f"{progress.error}; the call is repeated, and training goes on")
         if code := self._process.poll():
-            self._report("lost", f"its process ended with code {code} after step {progress.step}")
+            self._report("lost", f"its process ended with code {code}; {_position(progress)}")
         elif progress.offset >= self._goal[0]:
             self._goal = self._size(), time.monotonic()
         elif code is None and time.monotonic() > self._goal[1] + BEHIND_S:
-            self._report("slow", f"it is more than {BEHIND_S:g} s behind, at step {progress.step}")
+            self._report("slow", f"it is more than {BEHIND_S:g} s behind; {_position(progress)}")
 
     def end(self, summary: Mapping[str, Any] | None) -> None:
         """Tell the logger that the run is over."""
@@ -83,10 +83,13 @@ class LoggerProcess:
         try:
             self._process.wait(max(0.0, until - time.monotonic()))
         except subprocess.TimeoutExpired:
-            why = f"it is at step {self._progress().step}, and goes on as process "
+            why = f"{_position(self._progress())}, and goes on as process "
             self._report("unfinished", f"{why}{self._process.pid}")
             threading.Thread(target=self._process.wait, daemon=True).start()
         self.check()
+        if self._process.poll() is not None and not self._progress().finished:
+            command = shlex.join(["billow", "run", "--resume", str(self._folder)])
+            self._report("incomplete", f"it lacks a part of the run, which `{command}` sends")
 
     def _send(self, line: bytes, after: threading.Thread | None = None) -> threading.Thread:
         def write() -> None:
@@ -123,24 +126,41 @@ class LoggerProcess:
                 journal.write(f"logger/{what}", logger=self._use, why=why)
 
 
-class Loggers:
-    """The loggers of a run."""
+def _position(progress: LoggerProgress) -> str:
+    return "it has no steps yet" if progress.step < 0 else f"it is at step {progress.step}"
 
-    def __init__(self, config: Config, folder: Path) -> None:
+
+class Loggers:
+    """The loggers of a run or, with `unfinished`, those that lack a part of it.
+
+    They start with the first `turn`. By then the journal says which steps a resume has undone.
+    """
+
+    def __init__(self, config: Config, folder: Path, *, unfinished: bool = False) -> None:
+        self._folder = folder
+        self._config = config.model_dump(mode="json") if config.loggers else {}
+        self._waiting: dict[str, Mapping[str, Any]] = {}  # by name
         self._processes: list[LoggerProcess] = []
         self._checked_at = time.monotonic()
-        values = config.model_dump(mode="json") if config.loggers else {}
         for i, spec in enumerate(config.loggers):
             # A logger with other settings is another tracked run.
             label = json.dumps([spec, config.loggers[:i].count(spec)], sort_keys=True)
             name = f"{spec['use'].rpartition(':')[2]}-{digest_of({}, label=label)[:8]}"
+            if not (unfinished and LoggerProgress.read(folder / FOLDER / f"{name}.json").finished):
+                self._waiting[name] = spec
+
+    def _start(self) -> None:
+        for name, spec in self._waiting.items():
             try:
-                self._processes.append(LoggerProcess(spec, name, folder, values))
+                self._processes.append(LoggerProcess(spec, name, self._folder, self._config))
             except OSError as e:
                 log.warning("Logger %s cannot be started: %s", spec["use"], e)
+        self._waiting.clear()
 
     def turn(self) -> None:
         """Check the loggers now and then."""
+        if self._waiting:
+            self._start()
         if self._processes and time.monotonic() > self._checked_at + CHECK_S:
             self._checked_at = time.monotonic()
             for process in self._processes:
@@ -148,6 +168,7 @@ class Loggers:
 
     def close(self, summary: Mapping[str, Any] | None) -> None:
         """Pass on the summary, if there is one, and give the loggers some time to finish."""
+        self._start()
         until = time.monotonic() + FINISH_S
         for process in self._processes:
             process.end(summary)

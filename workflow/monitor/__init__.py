@@ -1,3 +1,3 @@
 """Run statistics computed from the journal, and their export to the terminal, NumPy tables,
-HTML, CSV, Prometheus and TensorBoard.
+HTML, CSV and Prometheus.
 """

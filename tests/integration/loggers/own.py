@@ -19,6 +19,7 @@ class Lines:
 
     def log(self, step, metrics):
         if self.trouble == "raise" and step == 2:
+            self.trouble = ""
             raise OSError("the server is away")
         if self.trouble == "crash":
             os._exit(9)

@@ -1,5 +1,7 @@
 """Loggers get every step, also across a resume, and cannot hold up training."""
 
+import contextlib
+import glob
 import json
 import math
 import os
@@ -15,7 +17,7 @@ from tests.support.runs import SMALL, with_numpy_learner
 from tests.support.slurm_site import wait_for
 from workflow.errors import ConfigError
 from workflow.loggers import processes
-from workflow.loggers.progress import LoggerProgress
+from workflow.loggers.progress import LoggerProgress, tracked_runs
 from workflow.state.journal import read_journal
 
 LINES = "tests.integration.loggers.own:Lines"
@@ -86,8 +88,8 @@ def test_failing_and_slow_loggers_are_reported_and_training_goes_on(tmp_path, mo
     for text in ("log raised OSError: the server is away", "code 9", "goes on as process"):
         assert text in caplog.text
     events = {e["event"] for e in read_journal(tmp_path / "run") if e["source"] == "loggers"}
-    assert events == {"logger/failed", "logger/lost", "logger/unfinished"}
-    assert losses(tmp_path / "raise") == [one for one in journaled(tmp_path) if one[0] != 2]
+    assert events == {"logger/failed", "logger/lost", "logger/unfinished", "logger/incomplete"}
+    assert sorted(losses(tmp_path / "raise")) == journaled(tmp_path)
     assert not losses(tmp_path / "slow")
     (tmp_path / "go").touch()
     wait_for(lambda: ["finish", "stopped", 12] in lines(tmp_path / "slow"))
@@ -112,6 +114,15 @@ def test_version_1_of_the_progress_file(tmp_path):
     text = '{"version": 1, "run_id": "a", "offset": 7, "step": 3, "errors": 0, "error": ""}'
     (file := tmp_path / "logger.json").write_text(text)
     assert LoggerProgress.read(file) == LoggerProgress(run_id="a", offset=7, step=3)
+
+
+def test_version_2_of_the_progress_file(tmp_path):
+    (file := tmp_path / "logger.json").write_text(
+        '{"version": 2, "run_id": "a", "offset": 7, "step": 3, "errors": 0, "error": "", "unsent": '
+        '[[1.5, 2, {"x": 1.0}, null]], "finished": false, "directory": "/a", "location": "b"}'
+    )
+    progress = LoggerProgress.read(file)
+    assert (progress.offset, progress.directory, progress.unsent[0].metrics) == (7, "/a", {"x": 1})
 
 
 READ = """
@@ -143,10 +154,16 @@ def test_mlflow_and_wandb_continue_one_tracked_run(tmp_path, monkeypatch):
     off = {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false"}
     for name, value in {**off, "HOME": str(tmp_path), "WANDB_MODE": "offline"}.items():
         monkeypatch.setenv(name, value)
-    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    uri = "sqlite:///mlflow.db"
     mlflow = {"use": "billow.loggers:MLflow", "uri": uri}
     run(tmp_path, mlflow, {"use": "billow.loggers:WandB", "offline": True})
-    resume(tmp_path)
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    with contextlib.chdir(elsewhere):
+        resume(tmp_path)
+    assert not [*elsewhere.iterdir()]
+    commands = dict(tracked_runs(tmp_path / "run"))
+    assert f"sqlite:///{tmp_path}/mlflow.db" in commands["MLflow"]
+    assert len(glob.glob(commands["WandB"].removeprefix("wandb sync "))) == 2
     logs = "".join(file.read_text() for file in tmp_path.glob("run/loggers/*.log"))
     assert not os.path.exists("run/journal/loggers.jsonl"), logs
     said = subprocess.check_output([sys.executable, "-c", READ, uri])

@@ -131,17 +131,19 @@ def test_numbers_and_images_reach_the_trackers(tmp_path, monkeypatch):
     loggers = [
         {"use": "billow.loggers:MLflow", "uri": uri},
         {"use": "billow.loggers:WandB", "offline": True},
+        {"use": "billow.loggers:TensorBoard"},
     ]
     settings = billow.load_config(with_callbacks(pictures) | {"loggers": loggers})
     Path("my.yaml").write_text(settings.model_dump_json(exclude_unset=True))
     assert main(["run", "my.yaml", "--inline", "--plain", "--out", "run"]) == 0
+    assert not Path("run/journal/loggers.jsonl").exists()
     client = MlflowClient(uri)
     (tracked,) = client.search_runs([client.get_experiment_by_name("billow").experiment_id])
     assert tracked.data.metrics["callbacks/n"] == 7
     assert len(client.list_artifacts(tracked.info.run_id, "callbacks/field")) == 3
     assert len(list(Path("wandb").glob("offline-*/files/media/images/callbacks/field*"))) == 3
-    board = EventAccumulator("run/tensorboard/run").Reload()
-    image = board.Images("callback/image/field")[0].encoded_image_string
+    board = EventAccumulator("run/tensorboard").Reload()
+    image = board.Images("callbacks/field")[0].encoded_image_string
     assert image == Path("run/images/field-000005.png").read_bytes()
 
 

@@ -1,29 +1,17 @@
-"""Export journal events as TensorBoard scalars and images. Requires the `tensorboard` extra.
-
-Each learner, shard or other source has its own directory, because TensorBoard draws one curve per
-directory and stops updating if two processes write to the same one. The journal holds all exported
-values, so an error only disables the export and the run continues.
-"""
+"""The released export of all journal events to TensorBoard, with a directory for each source."""
 
 from __future__ import annotations
 
-import json
 import logging
-import math
-import os
 import re
-import socket
-import struct
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
 
-import google_crc32c
-
+from workflow.loggers.tensorboard import FOLDER, EventFile
 from workflow.monitor.run_stats import step_of
 from workflow.state import images
 from workflow.state.journal import Event, number
@@ -31,84 +19,21 @@ from workflow.utils.install import install_command
 
 log = logging.getLogger(__name__)
 
-FOLDER = "tensorboard"  # in the run folder
-COUNTERS = "counters.json"  # in FOLDER
 FLUSH_S = 2.0
 SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # exported in addition to `value`
-_WALL_TIME = struct.Struct("<Bd")  # the first field of an event
 
 
-class ScalarFile:
-    """One event file. Scalars are buffered until `flush`.
-
-    The driver exports every step, so the protocol buffers and their TFRecord frames are encoded
-    here, which is several times faster than TensorBoard's writer.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        name = f"events.out.tfevents.{time.time_ns()}.{socket.gethostname()}.{os.getpid()}"
-        self._path = folder / name
-        self._events = [_WALL_TIME.pack(0x09, time.time()) + _field(3, b"brain.Event:2")]
-        self._path.touch()
+class ScalarFile(EventFile):
+    """One event file. Scalars are buffered until `flush`."""
 
     def add(self, numbers: Iterable[tuple[str, float]], *, step: int, t: float) -> None:
         """Add (tag, value) pairs for one step at Unix time `t`."""
-        summary = b"".join([_scalar(tag) + _float32(value) for tag, value in numbers])
-        self._add_summary(summary, step, t)
-
-    def add_image(self, tag: str, png: bytes, *, step: int, t: float) -> None:
-        """Add the content of a PNG file."""
-        value = _field(1, tag.encode(errors="replace")) + _field(4, _field(4, png))
-        self._add_summary(_field(1, value), step, t)
-
-    def _add_summary(self, summary: bytes, step: int, t: float) -> None:
-        head = _WALL_TIME.pack(0x09, t) + b"\x10" + _varint(step % 2**64)
-        self._events.append(head + _field(5, summary))
-
-    def flush(self) -> None:
-        """Append the buffered events to the file. Raises OSError if that fails."""
-        events, self._events = self._events, []
-        if events:
-            with self._path.open("ab") as file:
-                file.write(b"".join([_length(len(e)) + e + _checksum(e) for e in events]))
-
-
-def _varint(number: int) -> bytes:
-    if number < 128:
-        return bytes((number,))
-    return bytes((number & 127 | 128,)) + _varint(number >> 7)
-
-
-def _field(number: int, content: bytes) -> bytes:
-    return bytes((number << 3 | 2,)) + _varint(len(content)) + content
-
-
-@lru_cache(maxsize=4096)
-def _scalar(tag: str) -> bytes:
-    """Return a Summary.Value without its last four bytes, which are the number."""
-    metadata = _field(1, _field(1, b"scalars")) + b"\x20\x01"  # plug-in, and DATA_CLASS_SCALAR
-    tensor = b"\x08\x01" + _field(2, b"") + _field(5, bytes(4))  # DT_FLOAT, no axes, the number
-    value = _field(1, tag.encode(errors="replace")) + _field(9, metadata) + _field(8, tensor)
-    return _field(1, value)[:-4]
-
-
-def _float32(value: float) -> bytes:
-    try:
-        return struct.pack("<f", value)
-    except OverflowError:
-        return struct.pack("<f", value * math.inf)
-
-
-@lru_cache(maxsize=1024)
-def _length(size: int) -> bytes:
-    length = size.to_bytes(8, "little")
-    return length + _checksum(length)
-
-
-def _checksum(data: bytes) -> bytes:
-    crc = int(google_crc32c.value(data))
-    return (((crc >> 15 | crc << 17) + 0xA282EAD8) % 2**32).to_bytes(4, "little")
+        metadata = {"plugin_data": {"plugin_name": "scalars"}, "data_class": "DATA_CLASS_SCALAR"}
+        values = [
+            {"tag": tag, "metadata": metadata, "tensor": {"dtype": "DT_FLOAT", "float_val": [y]}}
+            for tag, y in numbers
+        ]
+        self.add_summary(values, step=step, t=t)
 
 
 class TensorBoardExporter:
@@ -117,7 +42,7 @@ class TensorBoardExporter:
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder) / FOLDER
         self._files: dict[str, ScalarFile] = {}
-        self._steps = _read_counters(self._folder / COUNTERS)  # for events without a step
+        self._steps = Counter[tuple[str, str]]()  # for events without a step
         self._flushed = time.monotonic()
         self._off = False
 
@@ -151,13 +76,6 @@ class TensorBoardExporter:
         for file in self._files.values():
             file.flush()
 
-    def save_counters(self) -> None:
-        """Let a resumed run number its events on; TensorBoard hides those that it repeats."""
-        rows = [[*key, count] for key, count in self._steps.items()]
-        with suppress(OSError):
-            (self._folder / COUNTERS).unlink(missing_ok=True)
-            (self._folder / COUNTERS).write_text(json.dumps(rows))
-
     def close(self) -> None:
         """Flush and release the event files, logging any write error."""
         try:
@@ -183,13 +101,6 @@ class TensorBoardExporter:
         for tag, value in numbers:
             self._steps[name, tag] += 1
             yield self._steps[name, tag] - 1, [(tag, value)]
-
-
-def _read_counters(file: Path) -> Counter[tuple[str, str]]:
-    try:
-        return Counter({(name, tag): int(n) for name, tag, n in json.loads(file.read_bytes())})
-    except (OSError, ValueError, TypeError):
-        return Counter()
 
 
 def make_exporter(folder: Path) -> TensorBoardExporter | None:

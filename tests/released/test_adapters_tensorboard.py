@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-from workflow.monitor.tensorboard import make_exporter, scalars, writer_name
+from workflow.compat.adapters.tensorboard import make_exporter, scalars, writer_name
 
 accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
 
@@ -124,7 +124,7 @@ def test_what_is_flushed_can_be_read_while_the_run_goes_on(tmp_path):
 def test_in_a_standstill_the_last_curves_are_written_all_the_same(tmp_path, monkeypatch):
     mirror = make_exporter(tmp_path)
     mirror.feed(event("a/b", step=0, value=1.0))
-    monkeypatch.setattr("workflow.monitor.tensorboard.FLUSH_S", 0.0)
+    monkeypatch.setattr("workflow.compat.adapters.tensorboard.FLUSH_S", 0.0)
     mirror.feed(event("run/heartbeat", pid=1))
     reader = accumulator.EventAccumulator(str(tmp_path / "tensorboard" / "run"))
     reader.Reload()
@@ -138,8 +138,8 @@ def test_events_without_numbers_leave_no_scalars():
 
 
 def test_without_tensorboard_there_is_no_mirror_and_the_log_says_why(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("workflow.monitor.tensorboard.find_spec", lambda name: None)
-    with caplog.at_level(logging.INFO, logger="workflow.monitor.tensorboard"):
+    monkeypatch.setattr("workflow.compat.adapters.tensorboard.find_spec", lambda name: None)
+    with caplog.at_level(logging.INFO, logger="workflow.compat.adapters.tensorboard"):
         assert make_exporter(tmp_path) is None
     assert "[tensorboard]" in caplog.text
 
