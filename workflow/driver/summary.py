@@ -15,6 +15,7 @@ from workflow.driver.context import DataContext
 from workflow.driver.folder import write_json
 from workflow.ensemble.report import ensemble_summary
 from workflow.errors import CheckpointError, DataError
+from workflow.monitor.run_warnings import read_warnings
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
@@ -139,6 +140,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "wall_s": wall_s,
         "rates": rates(run, balance, produced, wall_s, training_s),
         "peak_memory_bytes": {**run.peaks, **produced["peaks"]},
+        "warnings": read_warnings(run.folder).lines(),  # last, as the entries above may warn
     }
 
 

@@ -6,7 +6,7 @@ import math
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
 
@@ -18,11 +18,13 @@ from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
 from workflow.state.ledger import ByteCounts
+from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
 METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
 HELD_OUT_LOSS = "held-out loss"
+WARNING = "log/warning"  # the event
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
 NOTED = ("learner", "node", "value", "signal")  # fields included in an event's note
@@ -89,6 +91,40 @@ class EnsembleProgress:
         return f"{self.counts['done']} of {self.total} members done{others}"
 
 
+@dataclass
+class RunWarning:
+    """The first warning of a kind, and the number of later ones that differ only in numbers."""
+
+    t: float
+    process: str
+    text: str
+    similar: int = 0
+
+    def words(self) -> str:
+        process = "" if self.process == "driver" else f"{self.process}: "
+        return process + self.text + (f" (and {self.similar} similar)" if self.similar else "")
+
+
+class WarningList:
+    """The warnings of a run, one of each kind, oldest first."""
+
+    def __init__(self) -> None:
+        self.kinds: dict[str, RunWarning] = {}
+
+    def add(self, event: Event) -> None:
+        if event["event"] != WARNING:
+            return
+        text = sanitise(" ".join(str(event.get("why", "")).split()), MAX_CHARACTERS)
+        kind = kind_of(text)
+        if first := self.kinds.get(kind):
+            first.similar += text != first.text  # a resumed run repeats its warnings
+        elif len(self.kinds) < MAX_KINDS:
+            self.kinds[kind] = RunWarning(event["t"], sanitise(event.get("process"), 40), text)
+
+    def lines(self) -> list[str]:
+        return [warning.words() for warning in self.kinds.values()]
+
+
 class RunStats:
     """Counters, curves and notable events of a run."""
 
@@ -111,6 +147,7 @@ class RunStats:
         self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
         self.beaten: dict[str, bool] = {}  # metric -> whether a baseline is at least as good
         self.ensemble = EnsembleProgress()
+        self.warnings = WarningList()
         self.forgetting = ForgettingMatrix()
         self.learners: set[str] = set()
         self.suspects: dict[str, str] = {}
@@ -346,6 +383,9 @@ class RunStats:
     def _ensemble_member(self, event: Event) -> None:
         self.ensemble.add(event)
 
+    def _warning(self, event: Event) -> None:
+        self.warnings.add(event)
+
     def _forgetting_loss(self, event: Event) -> None:
         terms, step = event.get("terms"), step_of(event)
         if isinstance(terms, dict) and step is not None:
@@ -450,6 +490,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/bottleneck": RunStats._bottleneck,
     "validation/baselines": RunStats._baselines,
     "ensemble/member": RunStats._ensemble_member,
+    WARNING: RunStats._warning,
     "dataset/step": RunStats._reduce_update,
     "stream/state": RunStats._stream_state,
     "stream/iteration": RunStats._stream_iteration,

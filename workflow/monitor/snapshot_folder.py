@@ -37,6 +37,8 @@ OVERVIEW_FORMAT = SectionFormat(
         run_stats.DigestTracker,
         run_stats.EnsembleProgress,
         run_stats.RunStats,
+        run_stats.RunWarning,
+        run_stats.WarningList,
     ),
 )
 

@@ -7,6 +7,7 @@ import sysconfig
 import traceback
 from pathlib import Path
 
+from workflow.errors import BillowError
 from workflow.plugins import SHIPPED, shorten
 
 FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+, in .+\n    \S.*', re.MULTILINE)
@@ -16,6 +17,11 @@ LINES = 3
 def describe_error(error: BaseException) -> str:
     """Return an error's type and message, and its last lines outside Billow and the libraries."""
     return "\n".join([f"{type(error).__name__}: {shorten(str(error), 600)}", *user_lines(error)])
+
+
+def is_explained(error: BaseException) -> bool:
+    """Return whether `describe_error` says enough, so that no traceback is needed."""
+    return isinstance(error, BillowError) or bool(user_lines(error))
 
 
 def user_lines(error: BaseException) -> list[str]:
