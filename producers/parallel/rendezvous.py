@@ -28,6 +28,7 @@ from workflow import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
 from workflow.utils import tcp
 from workflow.utils.tcp import Connection, Idle, MessageKind
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -135,6 +136,7 @@ def _wait_for_hosts(
         "s" * (missing > 1),
         setup.hosts,
         command,
+        extra=UNLISTED,  # the token must not reach the page or a report
     )
     patience = tcp.timeout_after(
         setup.join_s,
@@ -168,7 +170,7 @@ def _wait_for_hosts(
         idle()  # drop disconnected hosts before counting
         name = f"({facts['name']}, process {facts['pid']})"
         joined.append(JoinedHost(name=name, port=int(facts["port"]), line=caller))
-        log.warning("host %s joined, %d remaining", name, missing - len(joined))
+        log.warning("host %s joined, %d remaining", name, missing - len(joined), extra=UNLISTED)
         if facts["cpu"] != get_host_cpu_name():
             log.warning(
                 "host %s has a different CPU (%s, local: %s): its kernels may round differently, "

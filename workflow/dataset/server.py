@@ -41,6 +41,7 @@ from workflow.driver.checkpoints.resume import LoadedCheckpoint, copy_run
 from workflow.driver.launch import load_plan
 from workflow.driver.planning.plan import Plan
 from workflow.errors import CheckpointError, ConfigError, DataError
+from workflow.monitor.run_warnings import journaling_warnings
 from workflow.state.liveness import read_summary
 from workflow.types import Key
 from workflow.utils.messages import Arrays, Channel
@@ -77,7 +78,8 @@ class BatchServer:
         self._needed.wait()
         self._made.set_result(self._make_run())
         try:
-            self._run.go()
+            with journaling_warnings(self._folder):
+                self._run.go()
         except Exception as e:  # a plug-in may raise anything; the ranks receive the reason
             log.exception("the dataset failed")
             self._run.status, self._run.reason = "failed", repr(e)

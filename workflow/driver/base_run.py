@@ -54,6 +54,7 @@ from workflow.types import StreamState
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
 from workflow.utils.tracebacks import describe_error, user_lines
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -168,10 +169,10 @@ class BaseRun(ABC):
             self._set_outcome("stopped", f"by {self.stop_asked}, before training began")
         except BillowError as e:
             self._note_error(e, "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)]))
-            log.error("%s", self.reason)
+            log.error("%s", self.reason, extra=UNLISTED)
         except Exception as e:  # from a plug-in, or a bug in Billow
             self._note_error(e, describe_error(e))
-            log.error("%s", self.reason, exc_info=not user_lines(e))
+            log.error("%s", self.reason, exc_info=not user_lines(e), extra=UNLISTED)
         except BaseException as e:  # record it in the summary, then propagate
             self._set_outcome("failed", repr(e))
             raise
@@ -229,7 +230,7 @@ class BaseRun(ABC):
 
     def fail(self, reason: str) -> None:
         """Mark the run as failed, keeping the reason of an earlier failure."""
-        log.error("%s", reason)
+        log.error("%s", reason, extra=UNLISTED)
         earlier = self.reason if self.status == "failed" else ""
         self._set_outcome("failed", "; ".join(filter(None, [earlier, reason])))
 

@@ -25,6 +25,7 @@ from workflow.errors import ConfigError, RunFailed
 from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_data import RunData, load_run
+from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
@@ -59,6 +60,7 @@ def run(
     return _result(*launch(config, *overrides, out=out, inline=inline))
 
 
+@holding_warnings()
 def resume(
     folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
 ) -> RunData:
@@ -95,6 +97,7 @@ def load_plan(config: ConfigLike, *overrides: str) -> Plan:
         raise
 
 
+@holding_warnings()
 def launch(
     config: ConfigLike,
     *overrides: str,
@@ -124,6 +127,7 @@ def launch(
         return _execute(built, folder, saved, before, inline=inline, observer=observer)
 
 
+@holding_warnings()
 def continue_run(
     config: ConfigLike,
     *overrides: str,
@@ -169,12 +173,13 @@ def _execute(
         refresh()
         loggers.turn()
 
-    try:
-        with observer(folder) as refresh:
-            started = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved)
-            summary = started.go()
-    finally:
-        loggers.close(summary)
+    with journaling_warnings(folder):
+        try:
+            with observer(folder) as refresh:
+                started = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved)
+                summary = started.go()
+        finally:
+            loggers.close(summary)
     fruitless = summary["status"] == "failed" and not started.advanced()
     if before is not None and (started.refused or (fruitless and before.lacks_checkpoints())):
         before.restore()

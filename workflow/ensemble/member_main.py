@@ -14,10 +14,12 @@ from workflow import streams
 from workflow.streams.generator import build_producer
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT
 from workflow.types import Hosting
+from workflow.utils.warning_spool import send_warnings
 
 
 def main() -> None:
     """Write the producer's iterations to the output that the environment names."""
+    send_warnings(f"member {os.environ.get('BILLOW_MEMBER', '')}")
     producer = build_producer(json.loads(sys.argv[1]))
     iterations = producer.iterations(int(sys.argv[2]), hosting=Hosting.PROCESSES)
     frames = next(iterations, None)  # ranks start before the stream has threads of its own

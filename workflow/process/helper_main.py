@@ -41,7 +41,9 @@ def _serve(service_path: str, channel_fd: int, owner_pipe: int, *, detached: boo
     # NumPy starts threads, so these imports must follow the fork.
     from workflow.process.channel import SharedMemoryChannel
     from workflow.process.service import Reply, Service
+    from workflow.utils.warning_spool import send_warnings
 
+    send_warnings()
     channel = SharedMemoryChannel(socket.socket(fileno=channel_fd))
     service: Service = pkgutil.resolve_name(service_path)()
     _services.append(service)

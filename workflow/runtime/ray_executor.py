@@ -72,6 +72,7 @@ from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_fr
 from workflow.utils import gpus as gpu_variables
 from workflow.utils.limits import check_limits
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
+from workflow.utils.warning_spool import send_warnings
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
     from workflow.config.loader import Config
@@ -139,7 +140,10 @@ class _Actor:
         arguments: Mapping[str, Any],
         measured: str = "",
         excluded: Collection[tuple[str, str]] = (),
+        name: str = "",
+        folder: Path | None = None,
     ) -> None:
+        send_warnings(name, folder)
         activity.publish()
         ids = [str(one) for one in ray.get_gpu_ids()] if ray.is_initialized() else []
         if ids and sys.platform == "linux":
@@ -372,6 +376,7 @@ class RayExecutor:
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
         self._helpers = NodeHelpers(self._ray_works)
+        self._folder: Path | None = None
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
         self._dead_before = self._dead = self._dead_now = 0 if self._alone else _dead_nodes()
@@ -383,6 +388,7 @@ class RayExecutor:
 
     def configure(self, config: Config, folder: Path) -> None:
         """Adapt placement, default GPU shares and clean-up to a run, before starting actors."""
+        self._folder = folder
         self._counts = {str(kind): n for kind, n in config.nodes.items()}
         learners = config.nodes["learner"]
         if config.learners.model.get("device") != "cpu":
@@ -548,6 +554,8 @@ class RayExecutor:
                 dict(arguments),
                 "" if self._alone else name,
                 self._excluded,
+                name,
+                self._folder,
             )
         )
         node = ActorHandle(name=name, kind=kind, engine=actor)

@@ -34,6 +34,7 @@ from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
 from workflow.transform_abilities import supports
 from workflow.types import Hosting
+from workflow.utils.warning_spool import UNLISTED, send_warnings
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--readers", type=int, required=True)
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    send_warnings("producer", options.folder)
     exit_with_parent()
     for number in WARNINGS:  # these are for the driver
         signal.signal(number, signal.SIG_IGN)
@@ -59,9 +61,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         ) as journal:
             code = _produce(options, journal)
     except BillowError as e:
-        log.error("%s: %s", type(e).__name__, e)
+        log.error("%s: %s", type(e).__name__, e, extra=UNLISTED)
     except Exception:  # a plug-in may raise anything: log the traceback and fail
-        log.exception("the producer failed")
+        log.exception("the producer failed", extra=UNLISTED)
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()

@@ -24,6 +24,7 @@ from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import exit_on_signal, stop_requests
 from workflow.state.journal import Journal
 from workflow.utils.backoff import Backoff
+from workflow.utils.warning_spool import UNLISTED, send_warnings
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     )
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    send_warnings("recorder", options.folder)
     exit_with_parent()
     code = 3
     try:
@@ -49,9 +51,9 @@ def main(argv: Sequence[str] | None = None) -> None:
             _record(options, journal)
             code = 0
     except BillowError as e:
-        log.error("%s: %s", type(e).__name__, e)
+        log.error("%s: %s", type(e).__name__, e, extra=UNLISTED)
     except Exception:  # log the traceback, which os._exit would not print
-        log.exception("the recorder failed")
+        log.exception("the recorder failed", extra=UNLISTED)
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()

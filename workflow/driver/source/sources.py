@@ -27,7 +27,8 @@ from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, Hosting, StreamState
-from workflow.utils.tracebacks import describe_error
+from workflow.utils.tracebacks import describe_error, is_explained
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -401,7 +402,8 @@ class InlineSource(_BaseSource):
         try:
             frames = next(self._iterations, None)
         except Exception as e:  # break the stream, as a crashed producer process would
-            log.exception("the producer failed")
+            if not is_explained(e):
+                log.exception("the producer failed", extra=UNLISTED)
             self._why = describe_error(e)
             self._stream.abandon()
             write_missed(self._journal, self._stream)

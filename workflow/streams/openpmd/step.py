@@ -18,6 +18,7 @@ import numpy as np
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.schema import GROUPS, JSON_SUFFIX
 from workflow.types import Array
+from workflow.utils.warning_spool import sends_warnings
 
 log = logging.getLogger(__name__)
 ONCE = " (reported once)"
@@ -99,7 +100,8 @@ class StreamWarnings:
         where = "" if iteration is None else f", iteration {iteration}"
         message = f"{self._stream}{where}: {text}{ONCE}"
         log.warning("%s", message)
-        UNFORWARDED.append(message)
+        if not sends_warnings():  # as on a host that does not see the run folder
+            UNFORWARDED.append(message)
 
 
 def take_warnings() -> list[str]:
