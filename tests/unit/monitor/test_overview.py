@@ -34,7 +34,6 @@ SUMMARY = r"""{
 def _frequent_snapshots(monkeypatch):
     monkeypatch.setattr(overview_reader, "EVERY_BYTES", EVERY_BYTES)
     monkeypatch.setattr(overview_reader, "CHARTS_EVERY_BYTES", 8 * EVERY_BYTES)
-    monkeypatch.setattr(console, "EVERY_BYTES", EVERY_BYTES)
 
 
 @pytest.fixture
