@@ -10,7 +10,17 @@ from workflow.monitor.run_stats import RunStats, numbers, sanitise, step_of
 from workflow.state.journal import Event, number
 
 CURVES = 64  # per chart
-FAULTS = ("learner/lost", "transform/lost", "shard/lost", "reducer/lost", "producer/lost")
+PROCESSES = (
+    "learner",
+    "transform",
+    "shard",
+    "reducer",
+    "producer",
+    "partner",
+    "recorder",
+    "evaluator",
+)
+FAULTS = tuple(f"{process}/lost" for process in PROCESSES)
 MARKS = 500  # faults that are marked in the loss chart
 NOTES = 200  # kept from the start of a run, and as many from its end
 PICTURES = 4  # kinds of image per event name
@@ -90,9 +100,10 @@ class RunOverview:
                 del pictures[max(pictures)]
 
     def _fault(self, event: Event) -> None:
-        if (step := step_of(event)) is not None and len(self.faults) < MARKS:
-            words = f"{event['event'].replace('/', ' ')} {event.get('learner', '')}"
-            self.faults.append((float(step), sanitise(words)))
+        if len(self.faults) < MARKS:
+            who = event.get("learner") or event.get("node") or event["event"].partition("/")[0]
+            step = step_of(event) or self.tally.steps
+            self.faults.append((float(step), f"{sanitise(who, 40)} lost"))
 
 
 _TAKE: dict[str, Callable[[RunOverview, Event], None]] = {
