@@ -171,7 +171,7 @@ class PlasmaSurvey:
             self._missing["density"] = str(e)
             return []
         x, y = _cells(nx, "x"), _cells(ny, "y")
-        picture = encode_thumbnail("density", f"of {self._kind}", "x mean", density, x=x, y=y)
+        picture = encode_thumbnail("density", f"of {self._kind}", "n / mean n", density, x=x, y=y)
         return [(EVENT, picture)]
 
     def _frequency(self, frames: Sequence[Frame], series: Series) -> float:

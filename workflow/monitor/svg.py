@@ -16,7 +16,7 @@ import numpy as np
 from workflow.types import Array
 
 WIDTH, HEIGHT = 860, 300  # [pixels]
-LEFT, RIGHT, TOP, BOTTOM = 70, 12, 10, 44  # margins
+LEFT, RIGHT, TOP, BOTTOM = 96, 40, 10, 44  # margins
 COLOURS = 8
 MOST_LINES = 16
 STYLE = """
@@ -26,7 +26,7 @@ svg polyline { fill: none; stroke: var(--c); stroke-width: 1.4; stroke-linejoin:
 svg circle { fill: var(--c); }
 svg .grid { stroke: currentColor; opacity: .15; }
 svg .mark { stroke: #d55e00; stroke-width: 1.5; stroke-dasharray: 3 3; }
-.key { margin-right: 1.2em; white-space: nowrap; }
+.key { margin-right: 1.2em; display: inline-block; overflow-wrap: anywhere; }
 .key::before { content: ""; display: inline-block; width: 1.1em; height: .25em;
   margin-right: .4em; vertical-align: middle; background: var(--c); }
 .c0 { --c: #0072b2 } .c1 { --c: #d55e00 } .c2 { --c: #009e73 } .c3 { --c: #b65f94 }

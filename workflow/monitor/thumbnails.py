@@ -146,5 +146,5 @@ def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) ->
         )
         share = 100.0 * counts / max(1, len(cloud))
         x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
-        made.append(encode_thumbnail(name, what, "% of them", share, x=x, y=y))
+        made.append(encode_thumbnail(name, what, "% of particles", share, x=x, y=y))
     return made
