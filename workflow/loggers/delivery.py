@@ -16,6 +16,7 @@ from workflow.loggers.tracker import Tracker
 from workflow.state import images
 from workflow.utils.credentials import hide_credentials, hide_in_text
 from workflow.utils.tracebacks import describe_error
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -92,6 +93,8 @@ class Delivery:
             progress.errors += 1
             progress.error = progress.error or hide_in_text(f"{what} raised {describe_error(e)}")
             if progress.errors <= TRACEBACKS:
-                log.error("%s raised\n%s", what, hide_in_text(traceback.format_exc()))
+                log.error(
+                    "%s raised\n%s", what, hide_in_text(traceback.format_exc()), extra=UNLISTED
+                )
             return False
         return True

@@ -22,6 +22,7 @@ from workflow.loggers.delivery import Delivery
 from workflow.loggers.metrics import StepMetrics
 from workflow.loggers.progress import Entry, LoggerProgress
 from workflow.state.journal import RollbackFilter, decode
+from workflow.utils.warning_spool import send_warnings
 
 FLUSH_S = 1.0  # between calls of `flush`, after which the progress is saved
 MAX_PAUSE_S = 10.0  # between attempts; the pause doubles with each failure
@@ -169,6 +170,7 @@ if __name__ == "__main__":
     os.nice(NICENESS)
     journal, file = (Path(word).absolute() for word in sys.argv[1:])
     given = json.loads(_next_line())
+    send_warnings(f"logger {given['logger']['use']}", journal.parents[1])
     with file.with_suffix(".lock").open("w") as lock:
         with suppress(OSError):  # some file systems have no locks
             fcntl.flock(lock, fcntl.LOCK_EX)  # the logger of an earlier start may still be sending

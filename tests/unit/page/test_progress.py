@@ -138,5 +138,5 @@ def test_a_micro_batch_counts_once_with_the_loss_of_its_majority(tmp_path, votes
         stats.add(event)
         if event["event"] != "run/end":
             logged = metrics.take(event)
-    assert logged == (0, {"train/loss": 2})
+    assert (logged.step, logged.metrics) == (0, {"train/loss": 2})
     assert drawn(page, "learning/total")["curves"][0]["y"] == [2] == [stats.loss.last]
