@@ -17,7 +17,7 @@ examples:
   billow report runs/khi-laptop-20260101-120000 --png khi-charts
 """
 METRICS = "print a run's metrics in the Prometheus text format"
-METRICS_EXAMPLES = """The metrics are listed in docs/formats.md.
+METRICS_EXAMPLES = """The output describes each metric in a HELP line.
 
 examples:
   billow metrics runs/khi-laptop-20260101-120000

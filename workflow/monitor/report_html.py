@@ -1,4 +1,4 @@
-"""A self-contained HTML report: summary, curves, ledger, forgetting, events and config.
+"""A self-contained HTML report: problems, summary, curves, ledger, forgetting, events and config.
 
 It has no scripts or external resources. Text from streams and configs is escaped, and the content
 security policy allows only inline styles and embedded images.
@@ -17,6 +17,7 @@ from typing import Any
 from workflow.monitor import svg
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import read_overview
+from workflow.monitor.problems import list_problems
 from workflow.monitor.run_data import EventTable, RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
@@ -24,6 +25,7 @@ from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import number
 from workflow.state.ledger import BoxOutcome
+from workflow.utils.credentials import hide_in_yaml
 
 MOST_CONFIG = 200_000  # characters
 TITLES = {
@@ -45,7 +47,7 @@ body { font: 16px/1.5 system-ui, sans-serif; max-width: 60rem; margin: 2rem auto
 h1, h2 { line-height: 1.2; } h2 { margin-top: 2.2rem; }
 table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
 th, td { padding: .2rem .7rem .2rem 0; text-align: left; vertical-align: top; }
-td.n { text-align: right; } td, th, li { overflow-wrap: anywhere; }
+td.n { text-align: right; } h1, td, li { overflow-wrap: anywhere; }
 .wide { overflow-x: auto; } .wide td, .wide th { overflow-wrap: normal; }
 figure { display: inline-block; margin: .5rem 1.5rem .5rem 0; }
 figure img { height: 15rem; image-rendering: pixelated; }
@@ -64,9 +66,11 @@ def render_report(run: RunData) -> str:
     """Return the report as an HTML document."""
     reader = read_overview(run.folder)
     view, overview = reader.view, reader.overview
-    name = sanitise(run.config.get("name") or run.folder.resolve().name)
+    name = sanitise(run.folder.resolve().name)
+    problems = list_problems(overview, view.state(time.time()), run.summary)
     parts = {
-        "": _table(view.rows()),
+        "Warnings and faults": _table(problems) if problems else "<p>None were recorded.</p>",
+        "Overview": _table(view.rows()),
         "Curves": "".join(_curves(overview)) or "<p>Nothing was measured yet.</p>",
         "Physics": "".join(_physics(overview)) or "<p>No iteration was previewed.</p>",
         "Ledger": render_ledger(run.summary),
@@ -79,7 +83,7 @@ def render_report(run: RunData) -> str:
         [
             f"{HEAD}<title>{escape(name)}</title><style>{STYLE}{svg.STYLE}</style></head><body>",
             f"<h1>{escape(name)}</h1><p>{escape(render_outcome(run, view, reader.broken))}</p>",
-            *(f"{f'<h2>{title}</h2>' if title else ''}{part}" for title, part in parts.items()),
+            *(f"<h2>{title}</h2>{part}" for title, part in parts.items()),
             f"<p><small>Written by <code>billow report</code>, {made}. All times use this zone.",
             "</small></p></body></html>\n",
         ]
@@ -245,6 +249,6 @@ def _text_of(file: Path) -> str:
     if not file.resolve().is_relative_to(file.parent.resolve()):
         return "Not shown: the file links outside the run folder."
     try:
-        return file.read_text(errors="replace")[:MOST_CONFIG]
+        return hide_in_yaml(file.read_text(errors="replace")[:MOST_CONFIG])
     except OSError:
         return "The file is missing or unreadable."

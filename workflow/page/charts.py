@@ -63,6 +63,7 @@ class Chart:
         self.left_out: set[str] = set()
         self.changed = 0
         self.best: int | None = None  # the step of the best checkpoint, which is marked
+        self.interruptions: list[tuple[float, str]] = []  # the x and the label of other marks
         self._breaks: deque[float] = deque(maxlen=100)  # x at which a dead run was resumed
 
     def interrupt(self, x: float) -> None:
@@ -105,6 +106,7 @@ class Chart:
             "left_out": len(self.left_out),
             "decades": spans_decades(self.about.name, curves),
             "best": self.best,
+            "interruptions": self.interruptions,
         }
 
     def _with_gaps(self, x: list[float], y: list[Any]) -> tuple[list[float], list[Any]]:

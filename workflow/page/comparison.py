@@ -68,7 +68,13 @@ class RunComparison:
             for name, version in versions.items():
                 if name.startswith(OVERLAID):
                     charts[name] = charts.get(name, 0) + version
-        return {**table, "selected": selected, "charts": charts, "reading": reading}
+        return {
+            **table,
+            "selected": selected,
+            "preferred": self._table.preferred(),
+            "charts": charts,
+            "reading": reading,
+        }
 
     def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
@@ -78,12 +84,20 @@ class RunComparison:
         for run in self._selected(query):
             with suppress(KeyError):  # its loss has no such term
                 charts[run] = self._reader(run).chart(query)
+        minor = [
+            c["name"]
+            for one in charts.values()
+            for c in one["curves"]
+            if c["name"] != _main_curve(one)
+        ]
+        styles = {name: i for i, name in enumerate(dict.fromkeys(minor))}  # the same in all runs
         curves = [
             {
                 **curve,
                 "name": f"{self._table.names[run]}: {curve['name']}",
                 "run": run,
                 "minor": curve["name"] != _main_curve(chart),
+                "style": styles.get(curve["name"], 0),
             }
             for run, chart in charts.items()
             for curve in chart["curves"]
@@ -95,7 +109,19 @@ class RunComparison:
         decades = spans_decades(query["name"], curves)
         captions = {run: chart["caption"] for run, chart in charts.items() if chart.get("caption")}
         caption = "; ".join(f"{self._table.names[run]}: {text}" for run, text in captions.items())
-        return {**about, "curves": curves, "decades": decades, "caption": caption, "best": None}
+        interruptions = sorted(
+            (step, f"{self._table.names[run]}: {words}")
+            for run, chart in charts.items()
+            for step, words in chart["interruptions"]
+        )
+        return {
+            **about,
+            "interruptions": interruptions,
+            "curves": curves,
+            "decades": decades,
+            "caption": caption,
+            "best": None,
+        }
 
     def table(self, query: Query) -> str:
         """Return a chart as CSV. Raise KeyError for an unknown name."""
@@ -119,7 +145,7 @@ class RunComparison:
 
     def _selected(self, query: Query) -> list[int]:
         if "runs" not in query:
-            return list(range(min(SELECTED, len(self._folders))))
+            return sorted(self._table.preferred()[:SELECTED])
         words = [] if query["runs"] == "none" else query["runs"].split(",")
         return list(dict.fromkeys(map(self._index, words)))
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from workflow.config.aliases import join, with_current_keys
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
+from workflow.utils.credentials import hide_credentials
 
 SECTION = re.compile(r"^(?=[a-z_]+:)", re.MULTILINE)
 
@@ -44,7 +45,7 @@ def _parse(text: str) -> tuple[tuple[str, str], ...]:
     values, _ = load_yaml(text, "config.yaml")
     if not isinstance(values, dict):
         raise ConfigError("config.yaml has no keys.")
-    return tuple(_flatten(with_current_keys(values), ""))
+    return tuple(_flatten(hide_credentials(with_current_keys(values)), ""))
 
 
 def _flatten(value: object, path: str) -> Iterator[tuple[str, str]]:

@@ -6,7 +6,7 @@ from workflow.page.charts import ChartInfo
 
 ABOUT = (
     ChartInfo(
-        name="learning/total", title="Loss", unit="no unit", x="step",
+        name="learning/total", title="Loss", unit="", x="step",
         meaning="Training loss, averaged over the learners of each step. 'Held out' is the loss "
         "on validation samples, which are never trained on.",
         nothing="No training step was taken yet.",
@@ -41,7 +41,7 @@ ABOUT = (
         nothing="Not measured yet.",
     ),
     ChartInfo(
-        name="forgetting/windows", title="Loss by window of simulation time", unit="no unit",
+        name="forgetting/windows", title="Loss by window of simulation time", unit="",
         x="step",
         meaning="Each curve is the loss on held-out samples from one window of the simulation, "
         "labelled by iteration. A rising curve indicates forgetting.",
@@ -58,7 +58,7 @@ ABOUT = (
         nothing="Available only if the run started the simulation.",
     ),
     ChartInfo(
-        name="stream/held_up", title="Simulation held up", unit="% of its time",
+        name="stream/held_up", title="Simulation waiting", unit="% of the time",
         meaning="Fraction of time the simulation waits for slow readers, over the last ten "
         "iterations.",
         nothing="Available only if the run started the simulation.",
@@ -70,7 +70,7 @@ ABOUT = (
     ),
     ChartInfo(
         name="replay/fill", title="Samples kept for replay", unit="samples", counts=True,
-        meaning="The now-buffer holds the most recent samples and the reservoir a subset of older "
+        meaning="The recent buffer holds the newest samples and the reservoir a subset of older "
         "ones. Both are summed over all shards.",
         nothing="No samples have arrived yet.",
     ),
@@ -144,7 +144,7 @@ ABOUT = (
         nothing="Fewer than two training steps have finished.",
     ),
     ChartInfo(
-        name="learners/wait", title="Wait share", unit="% of its time",
+        name="learners/wait", title="Learners waiting", unit="% of the time",
         meaning="Fraction of time each learner spends waiting for data or other learners, or "
         "applying updates, over the last ten steps.",
         nothing="No training step was taken yet.",
@@ -157,7 +157,7 @@ ABOUT = (
         nothing="No update yet.",
     ),
     ChartInfo(
-        name="reducer/norms", title="Gradient norms", unit="norm, no unit", x="step",
+        name="reducer/norms", title="Gradient norms", unit="L2 norm", x="step",
         meaning="Norm of each learner's gradient and of the aggregated update. An outlier "
         "suggests a faulty or Byzantine learner.",
         nothing="No update yet.",
@@ -237,7 +237,7 @@ def loss_chart_info(term: str) -> ChartInfo:
     return ChartInfo(
         name=f"learning/{term}",
         title=f"Term of the loss: {term}",
-        unit="no unit",
+        unit="",
         x="step",
         meaning="One term of the loss, before weighting.",
         nothing="No training step was taken yet.",

@@ -2,16 +2,18 @@
 // Poll for updates every second and draw them. Text from the run is only ever set as textContent.
 
 const byId = (id) => document.getElementById(id);
-const HEIGHT = 170;
+const HEIGHT = 185;
 const LOSS = "learning/total";
 const LOSS_HEIGHT = 320;
-const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
-const FAINT = "55"; // opacity of a run's secondary curves in a comparison, in hexadecimal
+const FAINT = "66"; // opacity of the training losses in a comparison, in hexadecimal
+const DASHES = [[7, 4], [2, 3], [9, 3, 2, 3], [14, 4]]; // of the baselines in a comparison
+const FONT = "12px system-ui, sans-serif";
+const MARK_ROWS = 4; // of labels in a chart
 const LANE = 20; // pixels of a lane
 const LABEL = 20; // least pixels between the labels of a logarithmic axis
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
-const NAMES = { step: "step ", iteration: "iteration ", age: "age ", cell: "cell ", horizon: "horizon ", time: "" }; // x-axis label prefixes
+const X_LABELS = { step: "training step", age: "age [iterations]", horizon: "horizon [model steps]" };
 const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
@@ -19,6 +21,7 @@ const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null
 const only = new URLSearchParams(location.search).get("run"); // one of several runs
 let comparing = only === null ? null : false; // null until the server has replied
 let inapplicable = []; // sections
+let reopen = ""; // the command that serves this page again
 let life = 0;
 let since = 0; // number of events received
 let times = [0, 1];
@@ -37,12 +40,25 @@ function colour(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }
 
-function short(value) {
+const ruler = Object.assign(document.createElement("canvas").getContext("2d"), { font: FONT });
+
+// Return the width of the longest text in pixels.
+function widest(texts) {
+  return Math.ceil(Math.max(0, ...texts.map((text) => ruler.measureText(text).width)));
+}
+
+function short(value, digits = 4) {
   if (value === null || value === undefined) return "";
   if (typeof value === "string") return value; // "NaN" or "Infinity"
   const size = Math.abs(value);
-  if (size !== 0 && (size >= 1e6 || size < 1e-3)) return value.toExponential(2).replace(/\.?0*e\+?/, "e");
-  return String(Number(value.toPrecision(4)));
+  if (size !== 0 && (size >= 1e6 || size < 1e-3)) return value.toExponential(digits - 2).replace(/\.?0*e\+?/, "e");
+  return String(Number(value.toPrecision(digits)));
+}
+
+// Format the numbers of an axis, with enough digits to tell them apart.
+function distinct(values, digits = 4) {
+  const texts = values.map((value) => short(value, digits));
+  return digits < 12 && new Set(texts).size < new Set(values).size ? distinct(values, digits + 1) : texts;
 }
 
 // Like `short`, but keep every digit of a step or a count.
@@ -113,7 +129,7 @@ function away(error) {
   document.title = `disconnected: ${byId("name").textContent}`;
   state.className = "away";
   state.hidden = false;
-  byId("why").textContent = "Showing the last data received. Reopen the page with `billow watch RUNFOLDER --page`.";
+  byId("why").textContent = `Showing the last data received. ${reopen && `Reopen the page with: ${reopen}`}`;
 }
 
 // ---------------------------------------------------------------- text
@@ -126,12 +142,13 @@ function show(news) {
   if (state.textContent !== shown) state.textContent = shown; // or screen readers repeat it
   state.className = shown;
   inapplicable = news.hidden;
+  reopen = news.command;
   byId("back").hidden = only === null;
   setText(byId("remaining"), news.remaining && `${news.remaining} remaining`);
   byId("why").textContent = news.progress || news.why;
   byId("folder").textContent = `Run folder: ${news.folder}`;
   if (news.times[0] !== null) times = [news.times[0], Math.max(news.times[1], news.times[0] + 1)];
-  for (const list of document.querySelectorAll("section > dl")) {
+  for (const list of document.querySelectorAll("main dl")) {
     showStatus(list, news.words[list.parentNode.id] ?? []);
   }
   for (const term of document.querySelectorAll("dt")) term.nextElementSibling.classList.toggle("alert", news.alerts.includes(term.textContent));
@@ -144,6 +161,7 @@ function show(news) {
     fill("ensemble", "Members that are not done", ["member", "state", "attempt", "used for", "parameters"], news.ensemble.members, "");
   }
   if (news.diagnosis) showDiagnosis(news.diagnosis, news.over);
+  showProblems(news.problems);
   showLedger(news.ledger, news.over);
   fill("stream", "Data not used for training", ["outcome", "by", "reason", "count"], news.reasons,
     "Nothing has been dropped or lost.");
@@ -192,6 +210,8 @@ function proportions(parts) {
 }
 
 function showDiagnosis(diagnosis, over) {
+  const count = diagnosis.incidents.length;
+  Object.assign(links.get(byId("diagnosis")), count ? { textContent: `Diagnosis (${count})`, className: "warning" } : {});
   const line = document.querySelector("#diagnosis > p");
   if (line.textContent !== diagnosis.headline) line.textContent = diagnosis.headline;
   fill("diagnosis", "Incidents, newest first", ["when", "who", "what", "confidence", "evidence", "what to do"],
@@ -235,15 +255,6 @@ function fill(panel, caption, heads, rows, nothing) {
 
 // ---------------------------------------------------------------- charts
 
-function hideEmptySections() {
-  for (const section of document.querySelectorAll("section")) {
-    const filled = section.querySelector("figure:not([hidden]), td, #diagnosis > p:not(:empty)");
-    section.hidden = inapplicable.includes(section.id) || !(filled || (!comparing && ALWAYS.includes(section.id)));
-  }
-  const omitted = [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" ");
-  if (byId("omitted").textContent !== omitted) byId("omitted").textContent = omitted;
-}
-
 function frame(name, changed) {
   const figure = make("figure");
   figure.hidden = !changed && name !== LOSS;
@@ -251,7 +262,8 @@ function frame(name, changed) {
   const caption = make("figcaption");
   const parts = { title: make("h3"), note: make("span", "", "note"), meaning: make("p", "", "meaning"), plot: make("div") };
   const files = make("span", "", "files");
-  caption.append(parts.title, parts.note, files);
+  caption.append(make("div"), files);
+  caption.firstChild.append(parts.title, " ", parts.note);
   parts.meaning.id = `about-${drawn.size}`;
   figure.setAttribute("aria-describedby", parts.meaning.id);
   figure.append(caption, parts.meaning, parts.plot);
@@ -273,6 +285,7 @@ async function update(name, changed) {
   const chart = drawn.get(name);
   const width = Math.max(200, Math.min(4000, chart.figure.clientWidth));
   chart.width = width;
+  if (chart.asked && !chart.figure.hidden && chart.figure.closest("details:not([open])")) return;
   const range = ranges[chart.x];
   const wanted = { name, width, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
   if (range) Object.assign(wanted, { from: range[0], to: range[1] });
@@ -295,7 +308,7 @@ function draw(chart, payload, width) {
   const below = log ? points - positive : 0;
   chart.x = payload.x;
   if (odd) payload.nothing = "No value so far was a finite number.";
-  Object.assign(chart, { best: payload.best, bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
+  Object.assign(chart, { best: payload.best, interruptions: payload.interruptions ?? [], bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
   chart.figure.hidden = !(points || odd || payload.picture || payload.png || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(payload.picture));
   chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
@@ -310,8 +323,8 @@ function draw(chart, payload, width) {
   }
   chart.figure.setAttribute("aria-label", inWords(payload));
   if (payload.picture) {
-    const { at, what } = payload.picture;
-    chart.note.textContent = [what, `${NAMES[payload.x]}${at}`].filter(Boolean).join(", ");
+    const { at, what, unit } = payload.picture;
+    chart.note.textContent = (unit && `[${unit}] `) + [what, `${payload.x} ${at}`].filter(Boolean).join(", ");
     return chart.plot.replaceChildren(paint(payload, width));
   }
   if (!points) {
@@ -336,16 +349,17 @@ function draw(chart, payload, width) {
 function inWords(payload) {
   if (payload.picture) {
     const { what, unit, low, high, at } = payload.picture;
-    return `${payload.title}${what && `, ${what}`}, ${NAMES[payload.x]}${at}, from ${short(low)} to ${short(high)} ${unit}`;
+    return `${payload.title}${what && `, ${what}`}, ${payload.x} ${at}, from ${short(low)} to ${short(high)} ${unit}`;
   }
   const curves = payload.lanes ? payload.lanes : payload.curves.filter((curve) => curve.y.length).map((curve) =>
     `${curve.name} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
-  return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}`;
+  const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at step ${step}`).join("");
+  return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}${marks}`;
 }
 
-// Return the tick spacing in pixels. Times with a date need more space.
-function apart(x) {
-  return ["iteration", "horizon"].includes(x) ? 115 : x === "time" && times[1] - times[0] < 86400 ? 62 : 80;
+// Return the width of the labels on an x axis that ends at `last`.
+function tickWidth(x, last) {
+  return widest([x === "time" ? clock(times[1]) : String(Math.round(last ?? 0))]);
 }
 
 // Return the powers of ten around the values of a logarithmic axis.
@@ -367,19 +381,23 @@ function logTicks(plot, _, low, high) {
 
 function options(chart, payload, width, log) {
   const { lanes, marks } = payload;
-  const axis = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line"), width: 1 } };
+  const axis = { font: FONT, labelFont: FONT, stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line"), width: 1 } };
   const upright = lanes
-    ? { size: 90, splits: () => lanes.map((_, i) => i), values: () => lanes.map((lane) => lane.length > 12 ? `${lane.slice(0, 11)}…` : lane) }
-    : { size: 58, values: (_, splits) => splits.map((at) => payload.counts && !Number.isInteger(at) ? "" : short(at)) };
+    ? { splits: () => lanes.map((_, i) => i), values: () => lanes }
+    : { values: (_, splits) => distinct(splits).map((text, i) => payload.counts && !Number.isInteger(splits[i]) ? "" : text) };
+  const margin = (plot) => Math.ceil(tickWidth(payload.x, plot.scales.x.max) / 2) + 4; // for half of an outer label
+  upright.size = (plot, labels) => Math.max(margin(plot), widest(labels ?? []) + 18);
   // uPlot hides an axis unless one of `incrs` fits, and its own end at 1e32.
   if (log) Object.assign(upright, { splits: logTicks, filter: (_, ticks) => ticks, incrs: (_, __, ___, high) => [Math.max(5, high)] });
   const series = payload.curves.map((curve, place) => {
     const i = "run" in curve ? Math.max(0, slots.indexOf(curve.run))
       : Number(/^[a-z]+-(\d+)$/.exec(curve.name)?.[1] ?? place); // learner-3 is the same colour everywhere
-    const stroke = colour(`--c${i % 8}`) + (curve.minor ? FAINT : "");
+    const faint = curve.minor && curve.name.endsWith(": training"); // too noisy for dashes
+    const stroke = colour(`--c${i % 8}`) + (faint ? FAINT : "");
     const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
     const line = { label: curve.name, stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
-    if ("run" in curve) line.width = curve.minor ? 1 : 2.5;
+    if ("run" in curve) line.width = curve.minor ? 1.25 : 2.5;
+    if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
     if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });
     if (curve.line && !payload.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
     if (marks) Object.assign(line, { paths: () => null, points: { show: true, space: 0, size: 8, fill: stroke } });
@@ -389,18 +407,19 @@ function options(chart, payload, width, log) {
   });
   return {
     width,
-    height: lanes ? 50 + LANE * Math.max(2, lanes.length) : chart.name === LOSS ? LOSS_HEIGHT : HEIGHT,
-    padding: [null, ["iteration", "horizon"].includes(payload.x) ? 44 : 26, null, null], // for half of the last label
-    legend: { show: !lanes },
+    height: lanes ? 66 + LANE * Math.max(2, lanes.length) : chart.name === LOSS ? LOSS_HEIGHT : HEIGHT,
+    padding: [null, margin, null, null],
+    legend: { show: !lanes, markers: { fill: (_, i) => i ? legendKey(series[i - 1]) : null } },
     cursor: { sync: { key: payload.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
     scales: {
-      x: { time: payload.x === "time", range: (_, low, high) => payload.bars ? beyond(payload, low, high) : span(payload.x, low, high) },
+      x: { time: payload.x === "time", range: (_, low, high) => payload.bars ? beyond(payload, low, high) : span(payload.x, ...withMarks(chart, low, high)) },
       y: lanes ? { range: [-0.6, lanes.length - 0.4] } : payload.bars || payload.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: decades } : {},
     },
-    axes: [{ ...axis, size: 32, space: apart(payload.x), values: (_, splits, __, ___, step) => splits.map((at) => payload.x === "time"
-      ? clock(at, step < 60) : Number.isInteger(at) ? `${NAMES[payload.x]}${at}` : "") }, { ...axis, ...upright }],
+    axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
+      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => splits.map((at) => payload.x === "time"
+      ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : "") }, { ...axis, ...upright }],
     series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
-    hooks: { draw: [(plot) => markBest(plot, chart.best)], setSelect: [(plot) => {
+    hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {
       const { left, width: wide } = plot.select;
       if (wide > 3) zoom(payload.x, [plot.posToVal(left, "x"), plot.posToVal(left + wide, "x")]);
       if (wide) plot.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
@@ -408,16 +427,39 @@ function options(chart, payload, width, log) {
   };
 }
 
-// Draw a labelled vertical line at the step of the best checkpoint.
-function markBest(plot, step) {
-  const { ctx: pen, bbox: { left, top, width, height } } = plot;
-  if (step == null || step < plot.scales.x.min || step > plot.scales.x.max) return;
-  const x = plot.valToPos(step, "x", true);
-  const side = x > left + width / 2 ? -1 : 1;
+// Return a CSS background that looks like a curve's line.
+function legendKey({ stroke, dash = [1] }) {
+  let at = 0;
+  return `repeating-linear-gradient(90deg, ${dash.map((length, i) => `${i % 2 ? "transparent" : stroke} ${at}px ${at += length}px`)})`;
+}
+
+// Extend a range to the marks: a fault can follow the last step.
+function withMarks(chart, low, high) {
+  const steps = chart.interruptions.map(([step]) => step);
+  return [Math.min(low, ...steps), Math.max(high, ...steps)];
+}
+
+// Draw vertical lines at the best checkpoint and the interruptions, with labels where there is room.
+function drawMarks(plot, chart) {
+  const pen = plot.ctx;
+  const [left, top, width, height] = ["left", "top", "width", "height"].map((name) => plot.bbox[name] / devicePixelRatio);
+  const marks = [[chart.best, "best checkpoint", "--good"], ...chart.interruptions];
+  const rows = Array.from({ length: MARK_ROWS }, () => []); // the spans that labels take
   pen.save();
-  Object.assign(pen, { fillStyle: colour("--good"), font: `${12 * devicePixelRatio}px system-ui, sans-serif`, textAlign: side < 0 ? "right" : "left", textBaseline: "top" });
-  pen.fillRect(x, top, devicePixelRatio, height);
-  pen.fillText("best checkpoint", x + 5 * side * devicePixelRatio, top + 2);
+  pen.scale(devicePixelRatio, devicePixelRatio);
+  Object.assign(pen, { font: FONT, textAlign: "left", textBaseline: "top" });
+  for (const [step, words, tone = "--bad"] of marks) {
+    if (step == null || step < plot.scales.x.min || step > plot.scales.x.max) continue;
+    const x = left + plot.valToPos(step, "x");
+    const wide = widest([words]) + 10;
+    const from = x + wide > left + width ? x - wide : x;
+    const row = rows.findIndex((spans) => spans.every(([a, b]) => b <= from || from + wide <= a));
+    pen.fillStyle = colour(tone);
+    pen.fillRect(Math.round(x), top, 1, height);
+    if (row < 0 || from < left) continue;
+    rows[row].push([from, from + wide]);
+    pen.fillText(words, from + 5, top + 2 + 15 * row);
+  }
   pen.restore();
 }
 
@@ -464,4 +506,6 @@ byId("mean").addEventListener("change", turn);
 byId("whole").addEventListener("click", () => { for (const x in ranges) ranges[x] = null; turn(); });
 document.addEventListener("visibilitychange", () => { if (!document.hidden) turn(); });
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", turn);
+byId("filter").addEventListener("input", () => showRuns(shownRuns));
+setUpSections();
 turn();

@@ -52,31 +52,38 @@ function paint(payload, width) {
   canvas.style.height = `${TALL}px`;
   const pen = canvas.getContext("2d");
   pen.scale(ratio, ratio);
-  const room = { left: 62, top: 8, wide: width - 62 - 92, high: TALL - 8 - 36 };
   const [across, from, to] = picture.x;
   const [up, bottom, top] = picture.y;
+  const [least, most] = limits(picture);
+  const [xs, ys, levels] = [[from, to], [bottom, top], [least, most]].map((ends) => distinct(ends));
+  const left = widest(ys) + 26;
+  const room = { left, top: 8, wide: width - left - widest(levels) - 34, high: TALL - 8 - 36 };
   const cells = across.includes("cells");
   const scale = Math.min(room.wide / (to - from), room.high / (top - bottom));
   const wide = cells ? Math.max(THIN, scale * (to - from)) : Math.min(room.wide, 1.4 * room.high);
   const high = cells ? Math.max(THIN, scale * (top - bottom)) : room.high;
-  const [least, most] = limits(picture);
   pen.imageSmoothingEnabled = false;
   pen.drawImage(bitmap(picture, colours(picture, picture.low, picture.high)), room.left, room.top, wide, high);
   pen.strokeStyle = colour("--line");
   pen.strokeRect(room.left, room.top, wide, high);
   pen.fillStyle = colour("--soft");
-  pen.font = "12px system-ui, sans-serif";
-  const write = (text, x, y, align = "center") => { pen.textAlign = align; pen.fillText(text, x, y); };
+  pen.font = FONT;
+  const write = (text, x, y, align, limit = width) => { pen.textAlign = align; pen.fillText(text, x, y, limit); };
+  const centre = (text, wanted, size) => { // as near to `wanted` as it fits
+    const half = Math.min(size, widest([text]) + 2) / 2;
+    return Math.min(Math.max(wanted, half), size - half);
+  };
   const under = room.top + high;
-  write(short(from), room.left, under + 14, "left");
-  write(short(to), room.left + wide, under + 14, "right");
-  write(across, room.left + wide / 2, under + 29);
-  write(short(bottom), room.left - 5, under, "right");
-  write(short(top), room.left - 5, room.top + 10, "right");
+  const overhang = Math.max(0, widest([xs.join("  ")]) - wide) / 2;
+  write(xs[0], room.left - overhang, under + 14, "left");
+  write(xs[1], room.left + wide + overhang, under + 14, "right");
+  write(across, centre(across, room.left + wide / 2, width), under + 29, "center");
+  write(ys[0], room.left - 5, under, "right");
+  write(ys[1], room.left - 5, room.top + 10, "right");
   pen.save();
-  pen.translate(14, room.top + high / 2);
+  pen.translate(14, centre(up, room.top + high / 2, TALL));
   pen.rotate(-Math.PI / 2);
-  write(up, 0, 0);
+  write(up, 0, 0, "center", TALL);
   pen.restore();
   const bar = room.left + wide + 14;
   colours(picture, least, most).forEach((rgb, i) => {
@@ -84,9 +91,8 @@ function paint(payload, width) {
     pen.fillRect(bar, under - (i + 1) * high / 256, 12, high / 256 + 0.6);
   });
   pen.fillStyle = colour("--soft");
-  write(short(most), bar + 17, room.top + 10, "left");
-  write(short(least), bar + 17, under, "left");
-  write(picture.unit, bar + 17, room.top + high / 2 + 4, "left");
+  write(levels[1], bar + 17, room.top + 10, "left");
+  write(levels[0], bar + 17, under, "left");
   return canvas;
 }
 
@@ -108,7 +114,7 @@ function asPicture(chart) {
   const drawing = chart.plot.querySelector("canvas");
   if (!drawing) return;
   const ratio = devicePixelRatio || 1;
-  const names = chart.uplot?.series.slice(1).map((series) => [series.label, series._stroke ?? series.stroke()]) ?? [];
+  const names = chart.uplot?.series.slice(1).map((series) => [series.label, series._stroke ?? series.stroke(), series.dash ?? []]) ?? [];
   const legend = chart.bars || !chart.lanes ? names : [];
   const canvas = Object.assign(document.createElement("canvas"), { width: drawing.width + 16 * ratio });
   const pen = canvas.getContext("2d");
@@ -116,7 +122,7 @@ function asPicture(chart) {
   const places = [];
   let [x, line] = [8 * ratio, 0];
   for (const [label] of legend) {
-    const wide = pen.measureText(label).width + 30 * ratio;
+    const wide = pen.measureText(label).width + 44 * ratio;
     if (x + wide > canvas.width && x > 8 * ratio) [x, line] = [8 * ratio, line + 1];
     places.push([x, line]);
     x += wide;
@@ -128,15 +134,15 @@ function asPicture(chart) {
   pen.drawImage(drawing, 8 * ratio, head);
   pen.fillStyle = colour("--ink");
   pen.font = `600 ${13 * ratio}px system-ui, sans-serif`;
-  pen.fillText(`${chart.title.textContent} ${chart.note.textContent}`, 8 * ratio, 17 * ratio);
+  pen.fillText(`${chart.title.textContent} ${chart.note.textContent}`, 8 * ratio, 17 * ratio, drawing.width);
   pen.font = `${12 * ratio}px system-ui, sans-serif`;
-  legend.forEach(([label, stroke], i) => {
+  legend.forEach(([label, stroke, dash], i) => {
     const [left, row] = places[i];
     const y = head + drawing.height + (13 + 18 * row) * ratio;
-    pen.fillStyle = stroke;
-    pen.fillRect(left, y - 5 * ratio, 12 * ratio, 3 * ratio);
+    Object.assign(pen, { strokeStyle: stroke, lineWidth: 3 * ratio }).setLineDash(dash);
+    pen.stroke(new Path2D(`M${left} ${y - 4 * ratio}h${26 * ratio}`));
     pen.fillStyle = colour("--ink");
-    pen.fillText(label, left + 16 * ratio, y);
+    pen.fillText(label, left + 30 * ratio, y, drawing.width - 30 * ratio);
   });
   save(`${chart.name.replace("/", "-")}.png`, canvas.toDataURL("image/png"));
 }

@@ -92,7 +92,7 @@ class ReplayAges:
         for buffer, counts in held.items():
             total[: len(counts)] += counts
             age = widest * np.arange(bins - 1, bins - 1 - len(counts), -1)
-            name = "now-buffer" if buffer == "now" else buffer
+            name = "recent" if buffer == "now" else buffer
             there = counts.nonzero()[0]
             if len(there):  # newest first, omitting empty bins before the oldest sample
                 ours = slice(int(there[0]), None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import math
+import textwrap
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,7 @@ def _write(data: JsonObject, path: Path) -> Path:
         _picture(figure, axes, data["picture"])
     else:
         _curves(axes, data)
-    axes.set_title(data["title"], parse_math=False)
+    axes.set_title(textwrap.fill(data["title"], 55), parse_math=False)
     figure.set_canvas(FigureCanvasAgg(figure))
     figure.savefig(path, dpi=150)
     return path
@@ -67,6 +68,8 @@ def _curves(axes: Any, data: JsonObject) -> None:
             dashed = {"linestyle": "--", "color": "black"} if curve.get("line") else {}
             style["drawstyle"] = "steps-post" if data["counts"] else "default"
             axes.plot(x, y, **{"linewidth": 6 if data.get("lanes") else 1.3, **style, **dashed})
+    for step, _ in data.get("interruptions", ()):
+        axes.axvline(step, color="#b3261e", linewidth=1)
     if data.get("lanes"):
         axes.set_yticks(range(len(data["lanes"])), data["lanes"], parse_math=False)
     else:

@@ -175,6 +175,7 @@ class PageReader:
             "notes": [],
             "ledger": {"made": 0, "parts": [], "closed": None},
             "faults": [],
+            "problems": [],
             "ensemble": None,
             "reading": True,
             "life": self._generation - 1.0,

@@ -38,6 +38,7 @@ class RowReader:
     def __init__(self, folder: Path) -> None:
         self.folder, self.row = folder, RunRow()
         self._scores, self._liveness = ScoreReader(folder), LivenessMonitor(folder)
+        self.started = (_version(folder / "config.yaml") or (0, 0))[1]  # [ns] or last resumed
         self._final: list[tuple[int, int] | None] | None = None  # the files of a run that is over
 
     def update(self) -> None:
@@ -75,6 +76,16 @@ class RunTable:
         self.names = short_names(folders)
         self._readers = [RowReader(folder) for folder in folders]
         self._next = 0
+
+    def preferred(self) -> list[int]:
+        """Return the runs, newest first, with those that have taken no step at the end."""
+
+        def rank(run: int) -> tuple[bool, int]:
+            row = self._readers[run].row
+            has_steps = row.state == "reading" or bool(row.scores and row.scores.steps)
+            return not has_steps, -self._readers[run].started
+
+        return sorted(range(len(self._readers)), key=rank)
 
     def read(self, *, within_s: float = math.inf) -> JsonObject:
         """Update rows in turn for up to `within_s`, and return the "keys" and all "rows"."""

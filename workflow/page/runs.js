@@ -1,22 +1,63 @@
 "use strict";
-// The sortable table that compares runs. Depends on page.js.
+// The table that compares runs, with its order, filter and choice of columns. Depends on page.js.
 
 const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best held-out loss", "best"], ["At step", "best_step"], ["Last held-out loss", "last"]];
+const KEY_COLUMNS = 4; // config keys that are shown at first
+const OPERATORS = { "=": (d) => d === 0, "!=": (d) => d !== 0, "<": (d) => d < 0, "<=": (d) => d <= 0, ">": (d) => d > 0, ">=": (d) => d >= 0 };
 const collator = new Intl.Collator("en", { numeric: true });
 
 let slots = null; // the selected runs; a run keeps its index, and so its colour, while selected
+const ticked = new Map(); // run -> whether the user wants its curves
+const chosenColumns = new Map(); // config key -> whether the user wants its column
 let order = { column: null, sign: 1 };
+let automatic = null; // the number of runs that are drawn without a tick
 let shownRuns = null;
 
 function selection() {
   return slots ? { runs: slots.filter((run) => run !== null).join() || "none" } : {};
 }
 
-function select(run, wanted) {
-  const slot = slots.indexOf(wanted ? null : run);
-  slots[slot < 0 ? slots.length : slot] = wanted ? run : null;
-  showRuns(shownRuns);
-  turn();
+// Draw the first `preferred` runs, as many as the server began with, and those that were ticked.
+function select(preferred) {
+  const wanted = preferred.filter((run, place) => ticked.get(run) ?? place < automatic);
+  const before = slots.join();
+  slots = slots.map((run) => wanted.includes(run) ? run : null);
+  for (const run of wanted.filter((one) => !slots.includes(one))) slots[[...slots, null].indexOf(null)] = run;
+  if (slots.join() !== before) turn();
+}
+
+// Return whether a run meets every term of the filter: a word, or a condition such as lr<0.01.
+function matches(row, keys) {
+  const fields = [...COLUMNS.map(([, key]) => [key, row[key]]), ...keys.map((key, i) => [key, row.values[i]])]
+    .map(([key, value]) => [`.${key}`.toLowerCase(), String(value ?? "").toLowerCase()]).filter(([, value]) => value);
+  const text = [row.name, row.state, ...row.values].join(" ").toLowerCase();
+  return byId("filter").value.toLowerCase().replace(/\s*([<>!]?=|[<>])\s*/g, "$1").split(/\s+/).every((term) => {
+    const [, name, operator, wanted] = /^([^<>!=]+)([<>!]?=|[<>])(.+)$/.exec(term) ?? [];
+    const named = fields.filter(([key]) => operator && key.endsWith(`.${name}`));
+    return named.length ? named.some(([, value]) => OPERATORS[operator](value === wanted ? 0 : value - wanted)) : text.includes(term);
+  });
+}
+
+// Return whether each config key is shown. By default, these are the ones that vary most in `rows`.
+function shownKeys(keys, rows) {
+  const variety = keys.map((_, i) => new Set(rows.map((row) => row.values[i])).size);
+  const varied = [...keys.keys()].filter((i) => variety[i] > 1 || rows.length < 2).sort((a, b) => variety[b] - variety[a]);
+  return keys.map((key, i) => chosenColumns.get(key) ?? varied.slice(0, KEY_COLUMNS).includes(i));
+}
+
+function columnChoice(key) {
+  const box = Object.assign(make("input"), { type: "checkbox" });
+  box.addEventListener("change", () => { chosenColumns.set(key, box.checked); showRuns(shownRuns); });
+  const label = make("label", key);
+  label.prepend(box);
+  return label;
+}
+
+function showColumns(place, shown) {
+  document.querySelectorAll("#columns input").forEach((box, i) => { box.checked = shown[i]; });
+  for (const { cells } of place.rows) shown.forEach((wanted, i) => { cells[COLUMNS.length + i].hidden = !wanted; });
+  setText(document.querySelector("#columns summary"), `Columns: ${shown.filter(Boolean).length} of ${shown.length} config keys that differ`);
+  byId("columns").hidden = !shown.length;
 }
 
 // Missing values and NaN come last in either direction.
@@ -33,21 +74,29 @@ function setText(node, text) {
 function showRuns(table) {
   shownRuns = table;
   slots ??= table.selected;
+  automatic ??= table.selected.length;
+  const matching = table.preferred.filter((run) => matches(table.rows[run], table.keys));
+  select(matching);
+  setText(byId("matches"), `${matching.length} of ${table.rows.length} runs`);
   const heads = [...COLUMNS.map(([title]) => title), ...table.keys];
   const place = document.querySelector("#runs table");
   if (place.dataset.heads !== JSON.stringify(heads)) {
     place.dataset.heads = JSON.stringify(heads);
     place.tHead.rows[0].replaceChildren(...heads.map(heading));
     place.tBodies[0].replaceChildren(...table.rows.map((_, run) => emptyRow(run, heads.length)));
+    document.querySelector("#columns div").replaceChildren(...table.keys.map(columnChoice));
   }
+  showColumns(place, shownKeys(table.keys, matching.map((run) => table.rows[run])));
   const column = heads.indexOf(order.column);
   [...place.tHead.rows[0].cells].forEach((cell, i) =>
     cell.setAttribute("aria-sort", i !== column ? "none" : order.sign > 0 ? "ascending" : "descending"));
   const nodes = [...place.tBodies[0].rows];
   const values = table.rows.map((row) => [...COLUMNS.map(([, key]) => row[key]), ...row.values]);
   for (const node of nodes) fillRow(node, table.rows[node.dataset.run], values[node.dataset.run]);
+  for (const node of nodes) node.hidden = !matching.includes(Number(node.dataset.run));
+  const rank = new Map(table.preferred.map((run, i) => [String(run), i]));
   const sorted = [...nodes].sort(({ dataset: a }, { dataset: b }) =>
-    (column < 0 ? 0 : compare(values[a.run][column], values[b.run][column])) || a.run - b.run);
+    (column < 0 ? 0 : compare(values[a.run][column], values[b.run][column])) || rank.get(a.run) - rank.get(b.run));
   if (sorted.some((node, i) => node !== nodes[i])) place.tBodies[0].append(...sorted);
   setText(byId("problems"), table.rows.filter((row) => row.problem).map((row) => `${row.name}: ${row.problem}`).join("\n"));
   const states = new Map();
@@ -75,7 +124,7 @@ function emptyRow(run, columns) {
   node.dataset.run = run;
   node.append(...Array.from({ length: columns }, () => make("td", "", "number")));
   const box = Object.assign(make("input"), { type: "checkbox" });
-  box.addEventListener("change", () => select(run, box.checked));
+  box.addEventListener("change", () => { ticked.set(run, box.checked); showRuns(shownRuns); });
   node.cells[0].append(box, Object.assign(make("a"), { href: `?run=${run}` }));
   return node;
 }

@@ -41,6 +41,7 @@ FILES = {
     "/page.js": ("page.js", "text/javascript; charset=utf-8"),
     "/paint.js": ("paint.js", "text/javascript; charset=utf-8"),
     "/runs.js": ("runs.js", "text/javascript; charset=utf-8"),
+    "/sections.js": ("sections.js", "text/javascript; charset=utf-8"),
     "/uplot.css": ("uplot/uPlot.min.css", "text/css; charset=utf-8"),
     "/uplot.js": ("uplot/uPlot.iife.min.js", "text/javascript; charset=utf-8"),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -12,7 +13,8 @@ from typing import Any
 
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.errors import DataError
-from workflow.monitor.overview import RunOverview
+from workflow.monitor.overview import FAULTS, RunOverview
+from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.page import callbacks, fields, plasma
@@ -31,8 +33,9 @@ from workflow.page.charts import (
 )
 from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
 from workflow.state.divergence import describe_divergence
-from workflow.state.journal import Event, number
+from workflow.state.journal import RESUME, Event, number
 from workflow.state.liveness import read_summary
+from workflow.utils.credentials import hide_in_yaml
 
 CHARTS = 44  # no chart for a further loss term is added beyond this many
 CONFIG_BYTES = 2**16  # shown
@@ -73,7 +76,6 @@ class PageState:
     def __init__(self, folder: Path) -> None:
         self.folder = Path(folder).resolve()
         self.events = 0  # events processed; clients use this as their cursor
-        self.name = self.folder.name
         self.charts: dict[str, Chart] = {}
         for about in ABOUT:
             self.charts[about.name] = SPECIAL.get(about.name, Chart)(about)
@@ -88,10 +90,11 @@ class PageState:
         self._newest = -1  # latest iteration received in that generation
         self._means = StepMeans()
         self._ages = plasma.ReplayAges()
-        self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "now-buffer": {}}
+        self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "recent": {}}
         self._slopes: dict[str, Slope] = {}
         self._busy_s: dict[str, float] = {}  # by learner
         self._received = 0
+        self._resumes: list[tuple[float, str]] = []
         self._most_learners = 0  # at the same time
         self._gone: set[str] = set()  # lost actors that have not rejoined
         self._faults: Counter[tuple[str, str]] = Counter()  # learner faults detected by voting
@@ -111,6 +114,8 @@ class PageState:
                 self._note(t, "verdicts", f"{who} is suspected: {why}")
         if name in _TAKE:
             _TAKE[name](self, event, t)
+        if name in FAULTS or name == RESUME:
+            self._mark_loss(event)
         return note
 
     def withdraw(self, event: Event) -> None:
@@ -149,14 +154,16 @@ class PageState:
         summary = read_summary(self.folder) if state.over else None
         return {
             "events": self.events,
-            "name": self.name,
+            "name": sanitise(self.folder.name, 255),
             "folder": str(self.folder),
+            "command": shlex.join(["billow", "watch", str(self.folder), "--page"]),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state,
             "diverged": bool(describe_divergence(summary)),
-            "why": one_line(state.why),
+            "why": "" if summary and not summary.get("reason") else one_line(state.why),
             "over": state.over,
             "words": words,
+            "problems": list_problems(self.overview, state, summary),
             "alerts": self._alerts(summary),
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
@@ -235,7 +242,7 @@ class PageState:
             return ""
         try:
             with path.open("rb") as file:
-                return file.read(CONFIG_BYTES).decode(errors="replace")
+                return hide_in_yaml(file.read(CONFIG_BYTES).decode(errors="replace"))
         except OSError:
             return ""
 
@@ -261,7 +268,6 @@ class PageState:
         return self._slopes[curve].at(x, y)
 
     def _run_start(self, event: Event, t: float) -> None:
-        self.name = sanitise(event.get("name") or self.name, 100)
         self._lanes.all_go(self._lanes.now)  # at the last activity before the resume
         self._slopes.clear()
         for chart in self.charts.values():
@@ -317,7 +323,7 @@ class PageState:
 
     def _replay_fill(self, event: Event, t: float) -> None:
         part = int(_number_or_zero(number(event.get("part"))))
-        for curve, value in (("reservoir", event.get("value")), ("now-buffer", event.get("now"))):
+        for curve, value in (("reservoir", event.get("value")), ("recent", event.get("now"))):
             self._fill[curve][part] = _number_or_zero(number(value))
             self._add("replay/fill", curve, t, sum(self._fill[curve].values()))
 
@@ -400,6 +406,13 @@ class PageState:
         loss, best = self.charts["learning/total"], self.overview.tally.best
         loss.best, loss.changed = as_int(best.get("step")), self.events
 
+    def _mark_loss(self, event: Event) -> None:
+        if event["event"] == RESUME and (step := step_of(event)) is not None:
+            self._resumes.append((float(step), "resumed"))
+        loss = self.charts["learning/total"]
+        loss.interruptions = sorted([*self.overview.faults, *self._resumes])
+        loss.changed = self.events
+
     def _field(self, event: Event, t: float) -> None:
         self._changed(fields.add_field(self.charts, event))
 
@@ -450,8 +463,8 @@ class PageState:
         if step is None:
             return
         self._add("learners/rate", "training steps", t, self._slope("steps", t, step))
-        for curve in ("heard", "missing"):
-            names = event.get(curve)
+        for curve, field in (("received", "heard"), ("missing", "missing")):
+            names = event.get(field)
             self._add("reducer/heard", curve, step, len(names) if isinstance(names, list) else None)
         for who, norm in numbers(event.get("norms")).items():
             self._add("reducer/norms", who, step, norm)

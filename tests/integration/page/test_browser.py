@@ -16,7 +16,7 @@ from tests.integration.research.test_callbacks import pictures, with_callbacks
 from tests.support.pages import page, write_run
 from tests.support.runs import run_in
 from tests.support.telemetry import Cluster, delayed
-from workflow.monitor.thumbnails import decode_thumbnail
+from workflow.monitor.thumbnails import decode_thumbnail, encode_thumbnail
 from workflow.state.journal import Journal, read_journal
 
 pytestmark = pytest.mark.slow
@@ -71,7 +71,7 @@ def finished(tmp_path_factory):
 
 def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
     with page(finished) as url:
-        tab.goto(url)
+        open_unfolded(tab, url)
         for panel in PANELS:
             tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
         until(lambda: tab.locator("#physics figure:visible canvas").count() == 8)
@@ -117,7 +117,7 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         rollout["persistence"][0], rel=1e-3
     )
     with page(run.folder) as url:
-        tab.goto(url)
+        open_unfolded(tab, url)
         until(lambda: tab.locator("#fields canvas:visible").count() == 3)
         tab.locator("#why", has_text="reading the journal").wait_for(state="detached")
         tab.wait_for_selector("#run canvas")
@@ -159,12 +159,91 @@ def test_runs_are_sorted_selected_and_opened(tab, tmp_path):
     assert tab.said == []
 
 
+def test_runs_are_filtered_and_the_newest_with_steps_are_drawn(tab, tmp_path):
+    runs = [write_run(tmp_path / f"run{i}", [1.0] * (i < 7), lr=10**-i) for i in range(8)]
+    for i, run in enumerate(runs):
+        os.utime(run / "config.yaml", (i, i))
+    curves = tab.locator("#learning .u-label", has_text="held out")
+    with page(runs[0], others=runs[1:]) as url:
+        tab.goto(url)
+        tab.locator("#why", has_text="8 ended").wait_for()
+        for text, rows in {"": "65432107", "lr >= 1e-1": "10", "ended RUN3": "3", "?": ""}.items():
+            tab.fill("#filter", text)
+            assert tab.locator("#runs a:visible").all_inner_texts() == [f"run{i}" for i in rows]
+            wanted = {f"run{i}: held out" for i in rows[:5]}
+            until(lambda wanted=wanted: {*curves.all_inner_texts()} == wanted)
+        tab.click("#columns summary")
+        tab.get_by_label("learners.optimizer.lr").uncheck()
+        assert "optimizer" not in tab.inner_text("#runs thead")
+    assert tab.said == []
+
+
+# Keeps the texts of each canvas, and whether they lie inside it.
+RECORD_TEXTS = """
+const { fillText, clearRect } = CanvasRenderingContext2D.prototype;
+Object.assign(CanvasRenderingContext2D.prototype, {
+  clearRect(...all) { this.canvas.texts = []; clearRect.apply(this, all); },
+  fillText(text, x, y, ...rest) {
+    const { actualBoundingBoxLeft: left, actualBoundingBoxRight: right } = this.measureText(text);
+    const ends = [x - left, x + right].map((x) => this.getTransform().transformPoint({ x, y }));
+    const { width, height } = this.canvas;
+    const inside = ends.every((p) => p.x >= 0 && p.x <= width && p.y >= 0 && p.y <= height);
+    (this.canvas.texts ??= []).push([text, inside]);
+    fillText.call(this, text, x, y, ...rest);
+  },
+});
+"""
+
+
+def canvas_texts(tab):
+    return tab.locator("canvas").evaluate_all("all => all.flatMap((one) => one.texts ?? [])")
+
+
+def test_problems_come_first_kills_are_marked_and_the_rest_is_folded(tab, tmp_path):
+    tab.add_init_script(RECORD_TEXTS)
+    write_run(tmp_path, [1.0, 0.5])
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        journal.write("learner/lost", learner="learner-1", step=21)
+        journal.write("log/warning", process="driver", why=MARKUP)
+        tab.goto(url)
+        tab.get_by_role("link", name="1 fault, 1 warning").wait_for()
+        assert MARKUP in tab.locator("main > :visible").first.inner_text()
+        until(lambda: ["learner-1 lost", True] in canvas_texts(tab))
+        assert tab.locator("img, details[open]").count() == 0
+        tab.get_by_role("link", name="Events").click()
+        until(lambda: tab.evaluate("history.state"))
+        tab.reload()
+        tab.wait_for_selector("#notes li")
+    assert tab.said == []
+
+
+@pytest.mark.parametrize("width", [390, 1366])
+def test_no_label_is_clipped(tab, tmp_path, width):
+    tab.add_init_script(RECORD_TEXTS)
+    tab.set_viewport_size({"width": width, "height": 768})
+    axis = ("momentum across the flow [m c]", -0.004453, 0.004863)
+    image = encode_thumbnail("truth", "w" * 70, "% of all", -1.23e-12 * np.eye(4), x=axis, y=axis)
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        journal.write("learner/picture", step=1, **image)
+        journal.write("learner/join", learner="learner-12-stage-3")
+        for i in range(2):
+            terms = {"W" * 60: -1.2345e-11 - i * 1e-13, "b": -0.004453 + i * 1e-6}
+            journal.write("learner/heldout_loss", step=10**9 * i, value=1, terms=terms)
+        open_unfolded(tab, url)
+        wanted = {"-0.004453", "0.004863", "learner-12-stage-3", "1000000000"}
+        until(lambda: wanted <= dict(canvas_texts(tab)).keys() and tab.evaluate("!asking"))
+        assert [text for text, inside in canvas_texts(tab) if not inside] == []
+        too_wide = "all => all.filter((one) => one.scrollWidth > one.clientWidth + 1).length"
+        assert tab.locator("html, figcaption, .u-legend").evaluate_all(too_wide) == 0
+    assert tab.said == []
+
+
 def test_incidents_appear_as_text(tab, tmp_path):
     cluster = Cluster()
     (tmp_path / "telemetry").mkdir()
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
         journal.heartbeat()
-        tab.goto(url)
+        tab.goto(f"{url}#diagnosis")
         cluster.run(5)
         cluster.result.save(tmp_path)
         tab.locator("#diagnosis").get_by_text("no fault found").wait_for()
@@ -220,7 +299,7 @@ def test_nothing_lies_on_anything_else(finished, tab, width, scheme):
     tab.set_viewport_size({"width": width, "height": 768})
     tab.emulate_media(color_scheme=scheme)
     with page(finished) as url:
-        tab.goto(url)
+        open_unfolded(tab, url)
         for panel in PANELS:
             tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
         boxes = [one.bounding_box() for one in tab.locator("figure, header, h2, dl").all()]
@@ -288,6 +367,11 @@ def seconds_behind(tab, folder):
     return time.monotonic() - began
 
 
+def open_unfolded(tab, url):
+    tab.goto(url)
+    tab.locator("main > details").evaluate_all("all => all.forEach((one) => { one.open = true; })")
+
+
 def points(chart):
     return int(chart.get_attribute("data-points"))
 
@@ -301,7 +385,7 @@ def until(true):
 def test_the_figures_and_numbers_of_callbacks_are_shown(tab, tmp_path):
     run = billow.run(with_callbacks(pictures), out=tmp_path / "run", inline=True)
     with page(run.folder) as url:
-        tab.goto(url)
+        tab.goto(f"{url}#callbacks")
         widths = "images => images.map((image) => image.naturalWidth)"
         until(lambda: tab.locator("#callbacks img:visible").evaluate_all(widths) == [100, 6, 5])
         tab.wait_for_selector("#callbacks figure[data-points='3']")

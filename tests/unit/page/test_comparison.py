@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import shutil
 from pathlib import Path
 
@@ -136,6 +137,8 @@ def test_only_selected_runs_are_parsed(tmp_path, monkeypatch):
     started = []
     monkeypatch.setattr(comparison.PageReader, "start", lambda self: started.append(self._folder))
     folders = [write_run(tmp_path / str(i), [1.0]) for i in range(12)]
+    for age, folder in enumerate(folders):
+        os.utime(folder / "config.yaml", (0, 100 - age))
     runs = RunComparison(folders[0], folders[1:])
     runs.start()
     assert len(runs.runs({})["rows"]) == 12

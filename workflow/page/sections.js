@@ -1,0 +1,49 @@
+"use strict";
+// The navigation bar, the folded sections and the list of problems. Depends on page.js.
+
+const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
+const links = new Map(); // section -> its link in the navigation bar
+
+// The sections that the user has unfolded stay so when the page reloads, as it does on a resume.
+function setUpSections() {
+  const unfolded = history.state ?? [location.hash.slice(1)];
+  const remember = () => history.replaceState([...document.querySelectorAll("main > [open]")].map(({ id }) => id), "");
+  for (const section of document.querySelectorAll("main > *")) {
+    const link = Object.assign(make("a", section.querySelector("h2").textContent), { href: `#${section.id}`, hidden: true });
+    link.addEventListener("click", (event) => {
+      event.preventDefault();
+      section.open = true;
+      section.querySelector("summary")?.focus({ preventScroll: true });
+      section.style.scrollMarginTop = `${document.querySelector("header").offsetHeight + 8}px`;
+      section.scrollIntoView();
+    });
+    section.open = unfolded.includes(section.id);
+    section.addEventListener("toggle", () => { remember(); turn(); });
+    links.set(section, link);
+  }
+  document.querySelector("nav").append(...links.values());
+}
+
+function hideEmptySections() {
+  for (const [section, link] of links) {
+    const filled = section.querySelector("figure:not([hidden]), td, #alerts li, #diagnosis > p:not(:empty)");
+    link.hidden = section.hidden = inapplicable.includes(section.id) || !(filled || (!comparing && ALWAYS.includes(section.id)));
+  }
+  setText(byId("omitted"), [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" "));
+}
+
+function showProblems(problems) {
+  const list = document.querySelector("#alerts ul");
+  if (list.dataset.shown === JSON.stringify(problems)) return;
+  list.dataset.shown = JSON.stringify(problems);
+  list.replaceChildren(...problems.map(([kind, text]) => {
+    const item = make("li");
+    item.append(make("b", kind, kind), make("span", text));
+    return item;
+  }));
+  const counts = ["fault", "warning"].map((kind) => [kind, problems.filter(([own]) => own === kind).length]).filter(([, n]) => n);
+  Object.assign(links.get(byId("alerts")), {
+    textContent: counts.map(([kind, n]) => `${n} ${kind}${n > 1 ? "s" : ""}`).join(", "),
+    className: counts[0]?.[0] ?? "",
+  });
+}
