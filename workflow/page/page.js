@@ -136,8 +136,8 @@ function away(error) {
 
 function show(news) {
   const shown = news.diverged ? "diverged" : news.state;
-  document.title = `${shown}: ${news.name}`;
-  byId("name").textContent = news.name;
+  document.title = `${shown}: ${news.title}`;
+  byId("name").textContent = news.title;
   const state = byId("state");
   if (state.textContent !== shown) state.textContent = shown; // or screen readers repeat it
   state.className = shown;

@@ -76,6 +76,7 @@ class PageState:
     def __init__(self, folder: Path) -> None:
         self.folder = Path(folder).resolve()
         self.events = 0  # events processed; clients use this as their cursor
+        self.name = self.folder.name
         self.charts: dict[str, Chart] = {}
         for about in ABOUT:
             self.charts[about.name] = SPECIAL.get(about.name, Chart)(about)
@@ -154,7 +155,8 @@ class PageState:
         summary = read_summary(self.folder) if state.over else None
         return {
             "events": self.events,
-            "name": sanitise(self.folder.name, 255),
+            "name": self.name,
+            "title": sanitise(self.folder.name, 255),
             "folder": str(self.folder),
             "command": shlex.join(["billow", "watch", str(self.folder), "--page"]),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
@@ -268,6 +270,7 @@ class PageState:
         return self._slopes[curve].at(x, y)
 
     def _run_start(self, event: Event, t: float) -> None:
+        self.name = sanitise(event.get("name") or self.name, 100)
         self._lanes.all_go(self._lanes.now)  # at the last activity before the resume
         self._slopes.clear()
         for chart in self.charts.values():
