@@ -34,8 +34,6 @@ log = logging.getLogger(__name__)
 
 VALIDATE_EVERY = 6  # outputs per input frame, so that at least two thirds of all windows train
 MAX_VALUE = 1e150  # float64 cannot hold the variance of larger values
-SINGLE_RANGE = 1e-30, 1e30  # magnitudes that float32 holds well
-SINGLE_SPREAD = 2.0**-8  # of the magnitude; float32 then resolves the spread to 16 bits
 NARROW_RANGE = 2.0**-14  # of a parameter's magnitude; float32 has about 1,000 values in it
 EXACT = "If their difference matters, set float64: true."
 
@@ -226,7 +224,10 @@ class NextStep(_FieldStage):
         return replace(found, summaries=summaries)
 
     def stack(self, frame: Frame) -> dict[str, Array]:
-        """Return the arrays that `apply` needs, so that the frame's reader can compute them."""
+        """Return the arrays that `apply` needs, so that the frame's reader can compute them.
+
+        They may be views of the frame.
+        """
         arrays = {f"{GIVEN}/{r}": _stack(frame, [r]) for r in _present(frame, self.given)}
         if len(_present(frame, self.records)) == len(self.records):
             arrays[NOW] = _stack(frame, self.records)
@@ -239,7 +240,8 @@ class NextStep(_FieldStage):
             if isinstance(inspected, Dropped):
                 return inspected
             frame = inspected
-            arrays = {**frame.arrays, **self.stack(frame)}
+            kept = {name: np.require(a, requirements="O") for name, a in self.stack(frame).items()}
+            arrays = {**frame.arrays, **kept}
         given = {}
         for record in self.given:
             if f"{GIVEN}/{record}" in arrays:
@@ -340,7 +342,7 @@ class Parameters(_FieldStage):
 
     def _may_round(self, values: Array, interval_s: float) -> bool:
         """Return whether to append values as float32. Warn if that makes different ones equal."""
-        least, most = SINGLE_RANGE
+        least, most = meshes.SINGLE_RANGE
         if self.float64 or not all(least < abs(value) < most for value in values if value):
             return False
         if self.time and interval_s < NARROW_RANGE * abs(values[-1]):
@@ -367,7 +369,7 @@ class Parameters(_FieldStage):
             raise ConfigError(
                 "Parameters has no values. Have the simulation write parameters, or set time: true."
             )
-        return _narrowed(values)
+        return meshes.narrowed([(values, 1.0)])
 
 
 def _with_intervals(targets: Targets) -> Sequence[Mapping[str, float]]:
@@ -570,23 +572,8 @@ def _inspected(stage: object, frame: Frame, records: Sequence[str]) -> Frame | D
 
 
 def _stack(frame: Frame, records: Sequence[str]) -> Array:
-    return _narrowed(meshes.stack(frame, records, exact=True))
-
-
-@np.errstate(all="ignore")
-def _narrowed(array: Array) -> Array:
-    """Return (channels, ...) as float32, unless that would lose the signal of a channel."""
-    if array.dtype == np.float32:
-        return array
-    cells = array.reshape(len(array), -1)
-    lows = np.fmin.reduce(cells, axis=1)
-    highs = np.fmax.reduce(cells, axis=1)
-    for i, (low, high) in enumerate(zip(lows.tolist(), highs.tolist(), strict=True)):
-        size = max(-low, high)
-        coarse = SINGLE_RANGE[0] < size < SINGLE_RANGE[1] and high - low >= SINGLE_SPREAD * size
-        if not coarse and not np.array_equal(cells[i].astype(np.float32), cells[i], equal_nan=True):
-            return array
-    return array.astype(np.float32)
+    """Return the channels of the records. They may be a view of the frame."""
+    return meshes.narrowed(meshes.parts(frame, records))
 
 
 def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:

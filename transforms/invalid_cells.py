@@ -13,6 +13,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from workflow import scans
 from workflow.types import Array, FieldSummary, Frame, Unit
 from workflow.windows.tracks import MIN_FILL
 
@@ -27,7 +28,6 @@ GAP = 1e3  # of outliers over the rest
 SPARSE_GAP = 1e9  # the same, if most of the rest is negligible
 COMPLEX_NAN = complex(math.nan, math.nan)  # each part becomes a channel
 SAMPLED = 251  # cells that show what is usual
-BLOCK = 2**16  # values that stay in the cache
 MIN_CELLS = 8  # fewer cannot show it
 
 
@@ -69,12 +69,13 @@ def inspect_fields(
 
 def equals_fill(values: Array, fill: float) -> Array:
     """Return the cells that hold a fill value, which may have been rounded to float32."""
-    cells: Array = values == fill
-    if abs(fill) <= LARGEST:
-        single = float(np.float32(fill))
-        if single and single != fill:
-            cells |= values == single
+    cells: Array = np.logical_or.reduce([values == form for form in _forms_of(fill)])
     return cells
+
+
+def _forms_of(fill: float) -> set[float]:
+    single = float(np.float32(fill)) if abs(fill) <= LARGEST else 0.0
+    return {fill, single or fill}
 
 
 class _Cells:
@@ -89,15 +90,7 @@ class _Cells:
         self._measure()
 
     def _measure(self) -> None:
-        real = self.values.real
-        self._invalid = 0
-        self._low = math.nan
-        self._high = math.nan
-        if real.size:
-            self._low, self._high = _extremes(real)
-        if real.size and math.isnan(self._low):
-            self._invalid = int(np.count_nonzero(np.isnan(real)))
-            self._low, self._high = _range(real)
+        self._low, self._high, self._invalid = scans.extremes(self.values.real)
 
     def _remove(self, where: tuple[int, ...], cells: Array) -> None:
         if not self.changed:
@@ -105,21 +98,43 @@ class _Cells:
             self.values = self.values.astype(dtype)
             self.changed = True
         self.values[where][cells] = COMPLEX_NAN if self.values.dtype.kind == "c" else np.nan
+        if not where:  # otherwise `mask` does so, after the last channel
+            self._measure()
+
+    def _remove_value(self, value: float) -> bool:
+        """Mask a value of a real field and measure the rest. Return whether any cell had it."""
+        masked = np.empty(self.values.shape, np.result_type(self.values.dtype, np.float32))
+        rest = scans.convert(self.values, masked, fill=value)
+        if rest.invalid == self._invalid:
+            return False
+        self.values = masked
+        self.changed = True
+        self._low, self._high, self._invalid = rest
+        return True
 
     def mask(self, fill_value: float | None, detect: bool) -> None:
         if self.values.dtype.kind == "c" and (cells := np.isnan(self.values)).any():
             self._remove((), cells)
-        if fill_value is not None and (cells := equals_fill(self.values, fill_value)).any():
-            self._remove((), cells)
+        if fill_value is not None and self._remove_fill(fill_value):
             self.fills.append(fill_value)
         if detect and self.values.dtype.kind in "fiu" and self.values.size:
-            for where in np.ndindex(self._leading):
-                whole = not (where or self.changed)
-                limits = (self._low, self._high) if whole else _range(self.values[where])
-                while self._mask_extremes(where, *limits):
-                    limits = _range(self.values[where])
-        if self.changed:
-            self._measure()
+            for where in np.ndindex(self._leading) if self._leading else [()]:
+                while self._mask_extremes(where):
+                    pass
+            if self._leading and self.changed:
+                self._measure()
+
+    def _remove_fill(self, fill: float) -> bool:
+        """Mask a known fill value. Return whether any cell had it."""
+        if self.values.dtype in scans.FLOATS:
+            forms = {float(self.values.dtype.type(form)) for form in _forms_of(fill)}
+            found = [self._remove_value(form) for form in forms if self._low <= form <= self._high]
+            return any(found)
+        cells = equals_fill(self.values, fill)
+        if not cells.any():
+            return False
+        self._remove((), cells)
+        return True
 
     def mask_known(self, fills: Iterable[float]) -> None:
         """Mask the fill values of other fields. A field that is uniform cannot reveal its own."""
@@ -127,14 +142,18 @@ class _Cells:
             if any(math.isclose(fill, end, rel_tol=1e-7) for end in (self._low, self._high)):
                 self.mask(fill, detect=False)
 
-    def _mask_extremes(self, where: tuple[int, ...], low: float, high: float) -> bool:
+    def _mask_extremes(self, where: tuple[int, ...]) -> bool:
         """Mask a fill value or the outliers of one channel; return whether there were any."""
         values = self.values[where]
+        low, high = scans.extremes(values)[:2] if where else (self._low, self._high)
         sample = np.sort(values.flat[:: values.size // SAMPLED | 1]).astype(np.float64)
         sample = sample[sample.searchsorted(low, "right") : sample.searchsorted(high)]
         for value in (low, high):
             if MIN_FILL <= abs(value) < math.inf and _is_fill(values, value, sample):
-                self._remove(where, values == value)
+                if where:
+                    self._remove(where, values == value)
+                else:
+                    self._remove_value(value)
                 self.fills.append(value)
                 return True
         if low < high and (cells := _outliers(values, low, high, sample)) is not None:
@@ -157,25 +176,11 @@ class _Cells:
         )
 
 
-def _extremes(values: Array) -> tuple[float, float]:
-    """Return the minimum and the maximum, or NaN. A large array is read from memory once."""
-    if values.size <= BLOCK or not values.flags.c_contiguous:
-        return float(values.min()), float(values.max())
-    blocks = np.split(values.reshape(-1), range(BLOCK, values.size, BLOCK))
-    lows, highs = np.array([(block.min(), block.max()) for block in blocks], np.float64).T
-    return float(lows.min()), float(highs.max())
-
-
-def _range(values: Array) -> tuple[float, float]:
-    """Return the extremes of the values that are not NaN."""
-    return float(np.fmin.reduce(values, axis=None)), float(np.fmax.reduce(values, axis=None))
-
-
 def _is_fill(values: Array, value: float, sample: Array) -> bool:
     """Return whether an extreme value is a fill value. `sample` has sorted ones in between."""
     if any(math.isclose(value, usual, rel_tol=1e-6) for usual in USUAL_FILLS):
-        rest = values[(values != value) & (values == values)]
-        low, high = _range(rest) if rest.size else (0.0, 0.0)
+        rest = scans.extremes(values, skip=value)
+        low, high = rest[:2] if rest.invalid < values.size else (0.0, 0.0)
         apart = min(abs(value - low), abs(value - high)) > (high - low) / 10
         return apart and (low < high or not 0 < value < NETCDF_FILL / 2)
     if len(sample) < MIN_CELLS or max(-sample[0], sample[-1]) * FILL_GAP > abs(value):
@@ -184,6 +189,9 @@ def _is_fill(values: Array, value: float, sample: Array) -> bool:
         return False
     if np.count_nonzero(values == value) < 2:
         return False
+    rest = scans.extremes(values, skip=value)
+    if -value not in (rest.low, rest.high):
+        return max(-rest.low, rest.high) <= abs(value) / FILL_GAP
     sizes = np.abs(values)
     equal = np.count_nonzero(sizes == abs(value))
     return bool(equal == np.count_nonzero(sizes > abs(value) / FILL_GAP))

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 
 import numpy as np
 
+from workflow import scans
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array, Frame
+
+SINGLE_RANGE = 1e-30, 1e30  # magnitudes that float32 holds well
+SINGLE_SPREAD = 2.0**-8  # of the magnitude; float32 then resolves the spread to 16 bits
+
+Part = tuple[Array, float]  # (channels, *grid) as stored, and the factor to SI units
 
 
 def components(frame: Frame, records: Sequence[str]) -> list[str]:
@@ -31,33 +38,90 @@ def channels(frame: Frame, path: str, *, exact: bool = False) -> Array:
     Axes before those of the grid, such as azimuthal modes, become channels. A complex component
     gives its real part, then its imaginary part.
     """
-    array = np.atleast_1d(frame.arrays[path])
-    array = array.reshape(-1, *array.shape[-len(frame.box.extent) :])
-    if np.iscomplexobj(array):
-        array = np.concatenate([array.real, array.imag])
-    if path in frame.units and frame.units[path].si != 1:
-        array = array.astype(np.float64) * frame.units[path].si
-    dtype = np.float64 if exact and not np.can_cast(array.dtype, np.float32) else np.float32
-    return array.astype(dtype, copy=False)
+    return stack(frame, [path], exact=exact)
 
 
 def stack(frame: Frame, records: Sequence[str], *, exact: bool = False) -> Array:
     """Return a new array (channels, *grid) of the records; ConfigError if their grids differ."""
+    found = parts(frame, records)
+    return _joined(found, np.float64 if exact and not all(map(_is_single, found)) else np.float32)
+
+
+@np.errstate(all="ignore")
+def narrowed(found: Sequence[Part]) -> Array:
+    """Join parts in SI units as float32, or as float64 if a channel would lose its signal.
+
+    A single part that needs no conversion is returned as it is.
+    """
+    first, si = found[0]
+    if len(found) == 1 and first.dtype == np.float32 and si == 1:
+        return first
+    single, targets = _allocate(found, np.float32)
+    for (values, si), target in zip(found, targets, strict=True):
+        if _is_single((values, si)):
+            target[...] = values
+        elif not all(_narrow(values[i : i + 1], si, target[i : i + 1]) for i in range(len(values))):
+            return _joined(found, np.float64)
+    return single
+
+
+def _narrow(channel: Array, si: float, out: Array) -> bool:
+    """Write a channel in SI units to float32, and return whether that keeps its signal."""
+    found = scans.convert(channel, out, scale=si)
+    low, high = sorted([found.low * si, found.high * si])
+    size = max(-low, high)
+    if SINGLE_RANGE[0] < size < SINGLE_RANGE[1] and high - low >= SINGLE_SPREAD * size:
+        return True
+    if not low < high:  # it is constant, or has no valid cell
+        return float(np.float32(low)) == low or found.invalid == channel.size
+    ends_are_exact = all(float(np.float32(end)) == end for end in (low, high))
+    return ends_are_exact and np.array_equal(out, channel.astype(np.float64) * si, equal_nan=True)
+
+
+def _is_single(part: Part) -> bool:
+    return part[1] == 1 and np.can_cast(part[0].dtype, np.float32)
+
+
+def _allocate(found: Sequence[Part], dtype: type[np.floating]) -> tuple[Array, list[Array]]:
+    """Return an array for all channels, and the view of each part."""
+    starts = [0, *accumulate(len(values) for values, _ in found)]
+    whole = np.empty((starts[-1], *found[0][0].shape[1:]), dtype)
+    return whole, [whole[first:last] for first, last in pairwise(starts)]
+
+
+def _joined(found: Sequence[Part], dtype: type[np.floating]) -> Array:
+    whole, targets = _allocate(found, dtype)
+    for (values, si), target in zip(found, targets, strict=True):
+        scans.convert(values, target, scale=si)
+    return whole
+
+
+def _part(frame: Frame, path: str) -> Part:
+    array = np.atleast_1d(frame.arrays[path])
+    array = array.reshape(-1, *array.shape[-len(frame.box.extent) :])
+    if array.dtype.kind == "c":
+        array = np.concatenate([array.real, array.imag])
+    return array, frame.units[path].si if path in frame.units else 1.0
+
+
+def parts(frame: Frame, records: Sequence[str]) -> list[Part]:
+    """Return the components of the records; ConfigError if their grids differ."""
     paths = components(frame, records)
-    parts = [channels(frame, path, exact=exact) for path in paths]
-    for path, part in zip(paths, parts, strict=True):
-        if part.shape[1:] != parts[0].shape[1:]:
+    found = [_part(frame, path) for path in paths]
+    grid = found[0][0].shape[1:]
+    for path, (part, _) in zip(paths, found, strict=True):
+        if part.shape[1:] != grid:
             raise ConfigError(
-                f"Channels must share a grid, but '{paths[0]}' has shape {parts[0].shape[1:]} and "
+                f"Channels must share a grid, but '{paths[0]}' has shape {grid} and "
                 f"'{path}' has {part.shape[1:]}. Choose records of one shape, or put "
                 "transforms.fields:Crop first."
             )
-    return np.concatenate(parts)
+    return found
 
 
 def channel_names(frame: Frame, records: Sequence[str]) -> list[str]:
     """Return a label for each channel of `stack`."""
-    counts = [(path, len(channels(frame, path))) for path in components(frame, records)]
+    counts = [(path, len(_part(frame, path)[0])) for path in components(frame, records)]
     return [path if n == 1 else f"{path}[{i}]" for path, n in counts for i in range(n)]
 
 

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import importlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from typing import Any
 
 import numpy as np
 
-from workflow import ragged, stored
+from workflow import ragged, scans, stored
 from workflow.context_arrays import context_of, statistics, without_context
-from workflow.garbage import collection_paused
 from workflow.protocols import Normaliser
 from workflow.transform_abilities import HasScale, NormalisesByChannel, supports
 from workflow.types import Array, Batch
@@ -114,7 +111,7 @@ class RawSamples:
             parts: Its values, as flat pieces that each consist of whole channels.
             out: Receives the result, (samples, channels, *grid).
         """
-        kernels = _kernels()
+        kernels = scans.kernels()
         assert supports(self.normaliser, HasScale), "a normaliser with by_channel needs scale"
         mean, std = self.normaliser.scale(name, out, self.moments)
         cells = math.prod(out.shape[out.ndim - mean.ndim + 1 :])
@@ -131,13 +128,6 @@ class RawSamples:
                     channel = i % len(mean)
                     channels[i] = (values - mean[channel]) / std[channel]
             first += len(source)
-
-
-@cache
-def _kernels() -> Any:
-    """Load numba, which only large runs need."""
-    with collection_paused():
-        return importlib.import_module("workflow.kernels")
 
 
 @dataclass(frozen=True)

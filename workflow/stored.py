@@ -19,12 +19,14 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from workflow import scans
+from workflow.scans import BLOCK as BLOCK
+
 Array = NDArray[Any]
 
 LARGE_BYTES = 2**17  # below this, a reference costs more than a copy
 LOST = "its frames were lost with their machine"  # why a sample was not trained on
 ID_DIGITS = 24  # hexadecimal, of a piece
-BLOCK = 2**16  # float64 values that stay in the cache
 
 
 class Source(Protocol):
@@ -196,8 +198,7 @@ def in_memory(array: Array | StoredArray, *, measured: bool = False, name: str =
     name = name or os.urandom(ID_DIGITS // 2).hex()
     values = np.asarray(array, order="C").view()
     values.flags.writeable = False
-    moments, finite = _moments(values) if measured else (np.empty(0), False)
-    non_finite = 0 if finite else count_non_finite(values)
+    moments, non_finite = _moments(values) if measured else (np.empty(0), count_non_finite(values))
     piece = Piece(name, values.shape, LocalSource({name: values}), non_finite, moments.tobytes())
     return StoredArray((piece,), values.shape, values.dtype)
 
@@ -252,45 +253,35 @@ def channel_moments(array: Array | StoredArray) -> NDArray[np.float64]:
     that are NaN count as if they had the mean and variance of the others.
     """
     if isinstance(array, StoredArray):
-        return np.hstack(
+        return np.concatenate(
             [
                 np.frombuffer(piece.moments).reshape(2, -1)
                 if piece.moments
                 else channel_moments(fetch([piece])[piece.id])
                 for piece in array.pieces
-            ]
+            ],
+            axis=1,
         )
     return _moments(array)[0]
 
 
 @np.errstate(invalid="ignore", over="ignore")
-def _moments(array: Array) -> tuple[NDArray[np.float64], bool]:
-    """Return the `channel_moments`, and True if they show that all values are finite."""
+def _moments(array: Array) -> tuple[NDArray[np.float64], int]:
+    """Return the `channel_moments`, and the number of non-finite values."""
     cells = array.reshape(len(array), -1)
-    if cells.shape[1] > BLOCK:
-        mean, variance = np.array([_blocked_moments(values) for values in cells]).T
-    else:
-        mean = cells.mean(axis=1, dtype=np.float64)
-        variance = cells.var(axis=1, dtype=np.float64, mean=mean[:, None])
-    finite = bool(np.isfinite(mean).all())
+    count = cells.shape[1]
+    if count > BLOCK:
+        mean, variance, invalid = np.array([scans.moments(values) for values in cells]).T
+        non_finite = int(invalid.sum()) if np.isfinite(mean).all() else count_non_finite(array)
+        return np.array([mean, variance * count]), non_finite
+    mean = cells.sum(axis=1, dtype=np.float64) / count
+    deviations = cells - mean[:, None]
+    variance = np.square(deviations, out=deviations).sum(axis=1) / count
+    if math.isfinite(sum(mean.tolist())):
+        return np.array([mean, variance * count]), 0
     for channel in np.flatnonzero(np.isnan(mean)):
         valid = cells[channel][~np.isnan(cells[channel])].astype(np.float64)
         if len(valid):
             mean[channel] = valid.mean()
             variance[channel] = valid.var()
-    return np.stack([mean, variance * cells.shape[1]]), finite
-
-
-def _blocked_moments(values: Array) -> tuple[float, float]:
-    """Return the mean and variance of (n,) values, reading them once and copying only a block."""
-    buffer = np.empty(BLOCK)
-    blocks = []
-    for first in range(0, len(values), BLOCK):
-        block = buffer[: len(values) - first]
-        block[:] = values[first : first + BLOCK]
-        mean = np.einsum("i->", block) / len(block)  # unlike BLAS, the same for any thread count
-        block -= mean
-        blocks.append((len(block), mean, np.einsum("i,i->", block, block)))
-    counts, means, squares = np.array(blocks).T
-    mean = (counts * means).sum() / len(values)
-    return mean, (squares + counts * (means - mean) ** 2).sum() / len(values)
+    return np.array([mean, variance * count]), count_non_finite(array)

@@ -73,6 +73,7 @@ class ActorFactory:
             "seed": self._config.seed,
             "shards": self._config.parts,
             "tiles": self._config.source.tiles,
+            "remote": not self.inline,
         }
         if self._config.transforms.plasma_preview and actor_index(name) == 0:
             species = [

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
+from workflow.runtime import fork_server
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
@@ -87,7 +88,20 @@ def resume(
 
 def load_plan(config: ConfigLike, *overrides: str) -> Plan:
     """Load a config and build its plug-ins, naming the file in any ConfigError."""
+    return _plan_of(load_config(config, *overrides), config)
+
+
+@contextmanager
+def _planned(config: ConfigLike, *overrides: str, inline: bool) -> Iterator[Plan]:
+    """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
     loaded = load_config(config, *overrides)
+    with nullcontext() if inline else fork_server.for_run(loaded):
+        built = _plan_of(loaded, config)
+        check_loggers(built.config)
+        yield built
+
+
+def _plan_of(loaded: Config, config: ConfigLike) -> Plan:
     try:
         with collection_paused():  # plug-ins import PyTorch
             return plan(loaded)
@@ -109,22 +123,21 @@ def launch(
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
     known = set(list_checkpoints(saved.home)) if saved else set()
     as_trained = layout_overrides(saved.facts) if saved else []
-    built = load_plan(config, *overrides, *as_trained)
-    check_loggers(built.config)
-    place = None if out is None else Path(out).expanduser()
-    if saved is None:
-        folder = make_run_folder(place, built.config.name)
-    else:
-        check_compatible(built, saved)
-        folder = saved.home if place is None else prepare_folder(saved, place)
-    with run_lock(folder) as driver_dead:
-        before = None
-        if saved is not None and place is None:
-            if set(list_checkpoints(folder)) - known:  # the previous driver was still stopping
-                check_compatible(built, saved := find(folder))
-            before = FolderState(folder)
-            prepare_folder(saved, None, driver_dead=driver_dead)
-        return _execute(built, folder, saved, before, inline=inline, observer=observer)
+    with _planned(config, *overrides, *as_trained, inline=inline) as built:
+        place = None if out is None else Path(out).expanduser()
+        if saved is None:
+            folder = make_run_folder(place, built.config.name)
+        else:
+            check_compatible(built, saved)
+            folder = saved.home if place is None else prepare_folder(saved, place)
+        with run_lock(folder) as driver_dead:
+            before = None
+            if saved is not None and place is None:
+                if set(list_checkpoints(folder)) - known:  # the previous driver was still stopping
+                    check_compatible(built, saved := find(folder))
+                before = FolderState(folder)
+                prepare_folder(saved, None, driver_dead=driver_dead)
+            return _execute(built, folder, saved, before, inline=inline, observer=observer)
 
 
 @holding_warnings()
@@ -137,18 +150,18 @@ def continue_run(
     announce: Callable[[str], None] = lambda text: None,
 ) -> tuple[Path, dict[str, Any]]:
     """Start the run in `out`, resume it, or leave it if it has finished; see `launch`."""
-    built, folder = load_plan(config, *overrides), Path(out).expanduser().resolve()
-    check_loggers(built.config)
-    continuation.check_folder(folder)
-    with run_lock(folder) as driver_dead:
-        if summary := continuation.finished_summary(folder, built.config):
-            announce(f"the run in {folder} has already finished")
-            return folder, summary
-        before = FolderState(folder) if list_checkpoints(folder) else None
-        saved = continuation.prepare(folder, built, driver_dead=driver_dead)
-        if saved is not None:
-            announce(f"resuming from {saved.path.name} of {folder}")
-        return _execute(built, folder, saved, before, inline=inline, observer=observer)
+    folder = Path(out).expanduser().resolve()
+    with _planned(config, *overrides, inline=inline) as built:
+        continuation.check_folder(folder)
+        with run_lock(folder) as driver_dead:
+            if summary := continuation.finished_summary(folder, built.config):
+                announce(f"the run in {folder} has already finished")
+                return folder, summary
+            before = FolderState(folder) if list_checkpoints(folder) else None
+            saved = continuation.prepare(folder, built, driver_dead=driver_dead)
+            if saved is not None:
+                announce(f"resuming from {saved.path.name} of {folder}")
+            return _execute(built, folder, saved, before, inline=inline, observer=observer)
 
 
 def _execute(

@@ -17,6 +17,7 @@ from typing import Protocol
 from workflow.config.source import SourceConfig
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import Feed, MakeFeed, OpenFeed, Output, StreamFeed
+from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
 from workflow.errors import BillowError, NodeLost, sanitise_text
 from workflow.streams.files.queue import existing_files
@@ -223,15 +224,13 @@ class ProcessAttempt:
         if contact is None:
             return None
         return partial(
-            StreamFeed,
-            "sst",
+            LiveFeed,
             path,
             contact=contact,
             name=self._name,
             parameters=self._network,
             deadline_s=self._open_s,
             layout=self._layout,
-            apart=True,  # a dying writer can crash or hang its reader
         )
 
     def _explain(self, why: str) -> str:

@@ -2,30 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import streams
 from workflow.digests import digest_of
-from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.members import MemberProducer
 from workflow.errors import NodeLost
-from workflow.streams.generator import is_generator
-from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import LABEL, decode_label
-from workflow.streams.openpmd.layout import LayoutStep, build_layout
+from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.schema import PATCHES, Layout, stored_type
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Hosting, StreamState
-from workflow.utils.tracebacks import describe_error
-
-log = logging.getLogger(__name__)
+from workflow.types import StreamState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,48 +61,6 @@ class Feed(Protocol):
 
 MakeFeed = Callable[[], Feed]  # can be sent to an actor
 OpenFeed = Callable[[int, MakeFeed], Feed]  # also receives the member's index
-
-
-class ProducerFeed:
-    """Steps a member's producer in the calling thread."""
-
-    pid: int | None = None
-    empty_at = 0.0
-
-    def __init__(self, template: Mapping[str, Any], member: MemberSpec) -> None:
-        self._isolated: Callable[[], AbstractContextManager[None]] = nullcontext
-        if not is_generator(template):  # which has its own state already
-            self._isolated = GlobalState(member.seed).active
-        with self._isolated():
-            self._producer = MemberProducer.of(template, member)
-        self._iterations = self._producer.iterations(member.seed, hosting=Hosting.INLINE)
-        self._state = StreamState.RUNNING
-        self._last: Layout | None = None
-
-    def poll(self) -> Output | None:
-        try:
-            with self._isolated():
-                frames = next(self._iterations, None)
-        except (Exception, SystemExit) as e:  # a plug-in may raise anything
-            log.info("A member failed.", exc_info=True)
-            raise NodeLost(describe_error(e)) from e
-        if frames is None:
-            self._state = StreamState.ENDED
-            return None
-        copies = [replace(f, arrays={n: a.copy() for n, a in f.arrays.items()}) for f in frames]
-        layout = build_layout(self._producer.series(), copies, "variable_based", last=self._last)
-        self._last = replace(layout, variables={})
-        return Output.of(layout)
-
-    def state(self) -> StreamState:
-        return self._state
-
-    def close(self) -> None:
-        try:
-            with self._isolated():
-                self._iterations.close()
-        except Exception:  # its outputs are no longer needed
-            log.info("A member failed to clean up.", exc_info=True)
 
 
 class StreamFeed:

@@ -26,8 +26,10 @@ import numpy as np
 from workflow.config.loader import Config
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
-from workflow.ensemble.feeds import OpenFeed, Output, ProducerFeed
+from workflow.ensemble.feeds import OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
+from workflow.ensemble.live_feed import close_idle_helpers
+from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.errors import BillowError, DataError, NodeLost
 from workflow.state.journal import Journal
@@ -172,6 +174,7 @@ class Multiplexer:
         """End all running members."""
         while self._running:
             self._running.popitem()[1].attempt.close()
+        close_idle_helpers()
         self._journal.close()
 
     def _queued(self, index: int) -> bool:

@@ -37,6 +37,8 @@ from workflow.utils.progressions import Progressions
 OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 
+SHARED_CALL_BYTES = 2**23  # larger outputs get a call each, which frees the reader's buffer
+
 Hosts = Mapping[str, str | None]  # reader -> its machine
 
 
@@ -107,6 +109,7 @@ class InFlight:
         self.iterations = 0
         self.earlier = 0
         self.usual_slots: int | None = None
+        self._stored_bytes = 0  # that the latest iteration had in slots, at most
         self.read_s = 0.0
         self.compute_s = 0.0
         self.idle_s = 0.0
@@ -180,7 +183,8 @@ class InFlight:
         slots_are_known = self._mover is None or self.usual_slots is not None
         if not (self.begun and takes_all_boxes and slots_are_known):
             return 0
-        return self._prefetch - len(self.ready) - len(self._pending)
+        room = self._prefetch - len(self.ready) - len(self._pending)
+        return min(room, 1 + SHARED_CALL_BYTES // max(1, self._stored_bytes))
 
     def unread(self) -> list[Key]:
         """Return the boxes that readers have seen and that have no outcome yet."""
@@ -212,6 +216,7 @@ class InFlight:
         self._pending[info.number] = iteration
         if self._mover is not None and boxes and (self.joins_streams or info.usable):
             self.usual_slots = self._slots_for(info) + self._repeated_arrays
+            self._stored_bytes = info.size_bytes if self.usual_slots else 0
             iteration.slots_per_box = self.usual_slots / len(boxes)
         self.order.assigned(info.number)
         self._assigned.add(info.number)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow.ensemble.feeds import Feed, Output, open_layout
+from workflow.ensemble.live_feed import close_idle_helpers
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.messages import (
@@ -137,6 +138,7 @@ class MemberActor:
         """Close all feeds."""
         for number in list(self._feeds):
             self._close(number)
+        close_idle_helpers()
         self._held.clear()
 
     def _close(self, number: int) -> None:

@@ -60,6 +60,7 @@ class TransformActor:
         shards: Number of replay shards.
         survey: Computes the plasma preview, if given. It occasionally reads whole iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
+        remote: Whether results are serialised, so that they can be views of the reader's memory.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class TransformActor:
         shards: int,
         survey: Survey | None = None,
         tiles: Tiles | None = None,
+        remote: bool = False,
     ) -> None:
         self.name = name
         self._cursor = StreamCursor(name, make_reader, tiles)
@@ -88,7 +90,9 @@ class TransformActor:
             if sampling.weighted
         ]
         stacks = chains.stacks_first(self._chain)
-        self._apply_chain = partial(chains.stacked if stacks else chains.prepare, self._chain)
+        self._apply_chain = partial(chains.prepare, self._chain)
+        if stacks:
+            self._apply_chain = partial(chains.stacked, self._chain, borrow=remote)
         self._window_outputs: set[str] = set()  # if the time window is the last stage
         if stacks and not chains.after_window(self._chain):
             self._window_outputs = set(chains.output_shapes(self._chain))

@@ -13,8 +13,9 @@ from pathlib import Path
 from workflow import plugins, streams
 from workflow.config.loader import Config, load_config
 from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.feeds import ProducerFeed, open_layout
+from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
+from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.offline import (

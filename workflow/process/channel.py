@@ -3,7 +3,7 @@
 `SharedMemoryBuffer` copies an object once into anonymous memory, which is freed with its last user.
 `SharedMemoryChannel` exchanges buffers in both directions and maps each only once. Received arrays
 are read-only views of the sender's memory. When they are no longer referenced, the next message
-back releases the buffer for reuse.
+back releases the buffer for reuse. Arrays from `empty` are made in the buffer, and need no copy.
 
 Objects are pickled, so use this only between a process and a helper that it started.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import io
+import math
 import mmap
 import os
 import pickle
@@ -19,15 +20,18 @@ import socket
 import struct
 import weakref
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from workflow.errors import StreamError
 from workflow.types import Array
 from workflow.utils.memory_files import create_memory_file
 
+IN_PLACE_BYTES = 2**14  # smaller arrays are quick to copy, and readers tend to cache them
 ALIGN = 64  # array alignment in bytes
 # A message is a buffer's descriptor, this header, and the numbers of the buffers that it releases.
 HEADER = struct.Struct("<QQ")  # offset and length of the buffer's table of contents
@@ -42,6 +46,40 @@ class _Pickler(pickle.Pickler):
         if isinstance(value, np.ndarray) and value.ndim and value.size and not any(value.strides):
             return np.broadcast_to, (np.array(value.flat[0], value.dtype), value.shape)
         return NotImplemented
+
+
+class _Arena:
+    """The start of a buffer, from which arrays are allocated while its object is being made."""
+
+    def __init__(self, memory: Array) -> None:
+        self.memory = memory
+        self.used = 0
+
+    def allocate(self, size: int) -> Array | None:
+        if self.used + size > len(self.memory):
+            return None
+        start = self.used
+        self.used += _aligned(size)
+        return self.memory[start : start + size]
+
+    def offset_of(self, data: Array) -> int | None:
+        offset: int = data.ctypes.data - self.memory.ctypes.data
+        return offset if 0 <= offset < self.used else None
+
+
+_arena: ContextVar[_Arena | None] = ContextVar("arena", default=None)
+
+
+def empty(shape: Sequence[int], dtype: DTypeLike) -> Array:
+    """Like `np.empty`. Within `SharedMemoryChannel.prepare_result`, large arrays are shared."""
+    arena = _arena.get()
+    size = 0 if arena is None else math.prod(shape) * np.dtype(dtype).itemsize
+    memory = arena.allocate(size) if arena is not None and size >= IN_PLACE_BYTES else None
+    return np.empty(shape, dtype) if memory is None else memory.view(dtype).reshape(shape)
+
+
+def _aligned(size: int) -> int:
+    return size + -size % ALIGN
 
 
 class SharedMemoryBuffer:
@@ -60,22 +98,48 @@ class SharedMemoryBuffer:
         self.number = os.fstat(self._file).st_ino  # identical in every process
         self._map: mmap.mmap | None = None
         self._table = (0, 0)
+        self._allocated: Callable[[], object] = lambda: None  # a weak reference to the last arena
+        self.array_bytes = 0  # of the object that it holds
+
+    def pack_result(self, make: Callable[[], Any], expected_bytes: int) -> None:
+        """Pack the result of a function, which may allocate so many bytes in place with `empty`."""
+        arena = _Arena(np.frombuffer(self._reserve(expected_bytes + 1), np.uint8, expected_bytes))
+        self._allocated = weakref.ref(arena.memory)
+        token = _arena.set(arena)
+        try:
+            value = make()
+        finally:
+            _arena.reset(token)
+        self._pack(value, arena if arena.used else None)
+
+    def has_arrays(self) -> bool:
+        """Return whether this process still uses an array that `empty` made in this buffer."""
+        return self._allocated() is not None
 
     def pack(self, value: Any) -> None:
         """Copy an object into the buffer, replacing the previous one."""
+        self._pack(value, None)
+
+    def _pack(self, value: Any, arena: _Arena | None) -> None:
         views: list[memoryview] = []
         pickled = io.BytesIO()
         _Pickler(pickled, protocol=5, buffer_callback=lambda b: views.append(b.raw())).dump(value)
         spans = []
-        end = 0
+        copies = []
+        end = 0 if arena is None else arena.used
         for view in views:
-            spans.append((end, view.nbytes))
-            end += -(-view.nbytes // ALIGN) * ALIGN
+            data = np.frombuffer(view, np.uint8)
+            start = None if arena is None else arena.offset_of(data)
+            if start is None:
+                start = end
+                end += _aligned(len(data))
+                copies.append((start, data))
+            spans.append((start, len(data)))
+        self.array_bytes = sum(_aligned(size) for _, size in spans)
         table = pickle.dumps((pickled.getvalue(), spans))
         target = np.frombuffer(self._reserve(end + len(table)), np.uint8)
-        for (start, size), view in zip(spans, views, strict=True):
-            if size:
-                target[start : start + size] = np.frombuffer(view, np.uint8)
+        for start, data in copies:
+            target[start : start + len(data)] = data
         target[end : end + len(table)] = np.frombuffer(table, np.uint8)
         self._table = (end, len(table))
 
@@ -117,6 +181,9 @@ class SharedMemoryChannel:
         self._copy_below_bytes = copy_below_bytes
         self._buffers: dict[int, SharedMemoryBuffer] = {}  # by number
         self._free: list[int] = []  # local buffers available for reuse
+        # `prepare_result` has its own buffers, so that small messages do not occupy large ones.
+        self._is_result_free: dict[int, bool] = {}  # by number
+        self._result_bytes = 0  # the size of the arrays in its largest result
         self._maps: dict[int, mmap.mmap] = {}  # the peer's buffers
         self._released: list[int] = []  # the peer's buffers that are no longer referenced
 
@@ -134,6 +201,20 @@ class SharedMemoryChannel:
         packed.pack(value)
         return packed
 
+    def prepare_result(self, make: Callable[[], Any]) -> SharedMemoryBuffer:
+        """Like `prepare(make())`, without copying the arrays that `make` gets from `empty`.
+
+        There is room for as many of them as in the largest earlier result.
+        """
+        free = (self._buffers[number] for number, free in self._is_result_free.items() if free)
+        packed = next((buffer for buffer in free if not buffer.has_arrays()), None)
+        packed = packed or SharedMemoryBuffer()
+        self._buffers[packed.number] = packed
+        self._is_result_free[packed.number] = False
+        packed.pack_result(make, self._result_bytes)
+        self._result_bytes = max(self._result_bytes, packed.array_bytes)
+        return packed
+
     def deliver(self, packed: SharedMemoryBuffer) -> None:
         """Send a prepared object. Raise OSError if the peer has disconnected."""
         count = min(len(self._released), MAX_RELEASED)  # any thread may append meanwhile
@@ -141,7 +222,13 @@ class SharedMemoryChannel:
 
     def withdraw(self, packed: SharedMemoryBuffer) -> None:
         """Discard a prepared object."""
-        self._free.append(packed.number)
+        self._mark_free(packed.number)
+
+    def _mark_free(self, number: int) -> None:
+        if number in self._is_result_free:
+            self._is_result_free[number] = True
+        else:
+            self._free.append(number)
 
     def receive(self) -> Any:
         """Wait for the next object. Raise EOFError if the peer has disconnected."""
@@ -154,7 +241,8 @@ class SharedMemoryChannel:
         if not files:  # the kernel drops a descriptor that it cannot install
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         table_start, table_size = HEADER.unpack_from(message)
-        self._free.extend(array("Q", message[HEADER.size :]))
+        for released in array("Q", message[HEADER.size :]):
+            self._mark_free(released)
         size = table_start + table_size
         number, mapping = self._map(files[0], size)
         memory = np.frombuffer(mapping, np.uint8)

@@ -5,30 +5,29 @@
 An orphaned agent otherwise tries for a minute to report the raylet's death to a head that is gone
 too, and a starting worker tries as long to connect. Only the standard library is imported, for a
 quick start.
+
+If there is a fork server, it runs the worker. This process then stands in for it as the raylet's
+child, and each of the two ends with the other.
 """
 
 import ctypes
 import json
 import os
 import signal
+import socket
+import struct
 import sys
 
 SET_PARENT_DEATH_SIGNAL = 1  # prctl option; it persists across exec
+FORK_SERVERS = "BILLOW_FORK_SERVERS"  # JSON: abstract socket addresses by GLIBC_TUNABLES
+WORKER = "default_worker.py"
+CREDENTIALS = struct.Struct("iII")  # process, user, group
 CONTEXT, LANGUAGE = "--serialized-runtime-env-context=", "--language=PYTHON"
-# A minimal agent needs none of the dashboard's modules, but it would search for and load them all.
-MINIMAL = (
-    "import pkgutil, runpy, sys; pkgutil.walk_packages = lambda *_, **__: (); del sys.argv[0]; "
-    "sys.modules['ray.dashboard.optional_deps'] = None; "
-    "runpy.run_path(sys.argv[0], run_name='__main__')"
-)
 
 
-def as_minimal(command: list[str]) -> list[str]:
-    """Return the command of a minimal dashboard agent without modules, or any other as it is."""
-    script = next((i for i, word in enumerate(command) if word.endswith("dashboard/agent.py")), 0)
-    if not script or "--minimal" not in command:
-        return command
-    return [*command[:script], "-P", "-c", MINIMAL, *command[script:]]
+def is_idle_agent(command: list[str]) -> bool:
+    """Return whether this is a minimal dashboard agent. The raylet needs it only to stay alive."""
+    return "--minimal" in command and any(word.endswith("dashboard/agent.py") for word in command)
 
 
 def without_setup(command: list[str]) -> tuple[list[str], dict[str, str]]:
@@ -48,8 +47,42 @@ def without_setup(command: list[str]) -> tuple[list[str], dict[str, str]]:
     return [python, *(word for word in command[2:] if word not in (*given, LANGUAGE))], variables
 
 
+def peer_of(line: socket.socket) -> int:
+    """Return the process at the other end, or raise PermissionError if it is another user's."""
+    found = line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
+    pid, user, _ = CREDENTIALS.unpack(found)
+    if user != os.geteuid():
+        raise PermissionError("the peer belongs to another user")
+    return int(pid)
+
+
+def run_forked(arguments: list[str], environment: dict[str, str]) -> bool:
+    """Have the fork server run a script until it ends. Return False if it did not start."""
+    servers = json.loads(environment.get(FORK_SERVERS, "{}"))
+    address = servers.get(environment.get("GLIBC_TUNABLES", ""))
+    if address is None:
+        return False
+    request = {"arguments": arguments, "environment": environment}
+    with socket.socket(socket.AF_UNIX) as line:
+        try:
+            line.connect("\0" + address)
+            peer_of(line)
+            socket.send_fds(line, [b"r"], [0, 1, 2])
+            line.sendall(json.dumps(request).encode() + b"\n")
+            started = bool(line.recv(1))
+        except OSError:
+            return False
+        line.recv(1)
+    return started
+
+
 if __name__ == "__main__":
     ctypes.CDLL(None).prctl(SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
     if os.getppid() == int(os.environ.get("RAY_RAYLET_PID", os.getppid())):
-        program, added = without_setup(as_minimal(sys.argv[1:]))
-        os.execve(program[0], program, {**os.environ, **added})
+        while is_idle_agent(sys.argv[1:]):
+            signal.pause()
+        program, added = without_setup(sys.argv[1:])
+        variables = {**os.environ, **added}
+        is_worker = os.path.basename(program[1]) == WORKER
+        if not (is_worker and run_forked(program[1:], variables)):
+            os.execve(program[0], program, variables)

@@ -359,6 +359,7 @@ class RayExecutor:
         self._gpus = dict(gpus)
         self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb, stopping=stopping)
+        self._actor_class = ray.remote(_Actor)  # Ray exports each such class once
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
         service = ray.get_runtime_context().gcs_address
         self._head = HeadMonitor(service, own=address is None)
@@ -539,24 +540,20 @@ class RayExecutor:
             raise self._monitor.problem
         # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
         tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
-        actor = (
-            ray.remote(_Actor)
-            .options(
-                num_cpus=self._cpus.get(kind, 0),
-                num_gpus=self._gpus.get(kind, 0),
-                max_restarts=0,
-                max_task_retries=0,
-                runtime_env=tuned if kind in READERS else None,
-                **self._placement(name, kind, on),
-            )
-            .remote(
-                PausingCollection(factory),
-                dict(arguments),
-                "" if self._alone else name,
-                self._excluded,
-                name,
-                self._folder,
-            )
+        actor = self._actor_class.options(
+            num_cpus=self._cpus.get(kind, 0),
+            num_gpus=self._gpus.get(kind, 0),
+            max_restarts=0,
+            max_task_retries=0,
+            runtime_env=tuned if kind in READERS else None,
+            **self._placement(name, kind, on),
+        ).remote(
+            PausingCollection(factory),
+            dict(arguments),
+            "" if self._alone else name,
+            self._excluded,
+            name,
+            self._folder,
         )
         node = ActorHandle(name=name, kind=kind, engine=actor)
         self._nodes.append(node)

@@ -39,8 +39,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from workflow.errors import BillowError, ClusterLost, ConfigError, MachineLimit
 from workflow.process.signals import STOPS, StopWaiting
-from workflow.runtime import ray_folders
+from workflow.runtime import fork_server, ray_folders
 from workflow.runtime.node_monitor import NodeMonitor
+from workflow.runtime.ray_variables import LOCAL_RAY, NO_ROUTE_LOOKUP, OWN_RAY, QUIET
+from workflow.runtime.ray_variables import START_S as START_S
 from workflow.utils import gpus, limits
 from workflow.utils.network import LOOPBACK, address_towards
 from workflow.utils.processes import python_environment
@@ -48,25 +50,8 @@ from workflow.utils.processes import python_environment
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-START_S = 600  # imports from a busy parallel file system can take minutes
 ATTEMPTS = 3
 POLL_S = 0.02
-OWN_RAY = {  # defaults for a Ray that Billow starts
-    "RAY_enable_metrics_collection": "0",  # with ray[default], this costs CPU time and a port
-    # At Ray's default of 15, readers that share cores with a simulation run only while it waits.
-    "RAY_worker_niceness": "0",
-    # The head would keep the last 100,000 calls for a dashboard that is not running.
-    "RAY_task_events_report_interval_ms": "0",
-    "RAY_task_events_max_num_task_in_gcs": "1000",  # a driver that joins later still reports
-    "RAY_prestart_worker_first_driver": "0",  # or each core imports Python from the file system
-    "RAY_max_io_workers": "2",  # that spill, and as many that restore; each takes 100 MB
-    "RAY_worker_register_timeout_seconds": str(START_S),
-    "RAY_worker_maximum_startup_concurrency": "64",  # or slow imports add up, one wait per core
-    "RAY_agent_register_timeout_ms": str(1000 * START_S),
-}
-# Ray terminates a driver whose node is declared dead, or whose head has been gone for a minute.
-# On one machine the run notices both by itself, and needs the time for its checkpoint and summary.
-LOCAL_RAY = {"RAY_gcs_rpc_server_reconnect_timeout_s": "600"}
 LOCAL_HEAD = {"RAY_health_check_failure_threshold": "1000000000"}
 # A raylet whose agent has died then keeps its actors for 10 s, instead of signing off at once.
 OWN_HEAD = {
@@ -75,9 +60,6 @@ OWN_HEAD = {
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
-# Despite its name, this keeps Ray's processes on any system from looking up a route to 8.8.8.8.
-# They are given their node's address anyway.
-NO_ROUTE_LOOKUP = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 # The raylet's options for the commands of its children.
 CHILDREN = ("--dashboard_agent_command", "--runtime_env_agent_command", "--python_worker_command")
 UNUSED_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port")
@@ -103,8 +85,7 @@ def start_ray(
         StopWaiting: `stopping` returned True while Ray was starting.
     """
     limits.check_limits(store_bytes=0 if address else object_store_mb * 2**20)
-    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-    os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"  # of calls whose result is no longer needed
+    os.environ |= QUIET
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     ids, amd = gpus.listed(), gpus.is_amd(os.environ)
@@ -371,6 +352,7 @@ class _Start:
 
         def start(command: list[str], kind: str, *arguments: Any, **options: Any) -> Any:
             own = NO_ROUTE_LOOKUP | (self._head_variables if kind == "gcs_server" else {})
+            own |= fork_server.variables()
             options["env_updates"] = (options.get("env_updates") or {}) | own
             info = original([with_launcher(word) for word in command], kind, *arguments, **options)
             self._processes.append(info.process)

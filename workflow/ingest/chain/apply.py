@@ -102,8 +102,13 @@ def finish(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | D
 
 
 @np.errstate(all="ignore")
-def stacked(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | Dropped:
-    """Like `prepare`, for a chain that `stacks_first`. The result is for `add_to_window`."""
+def stacked(
+    chain: Sequence[Transform], frame: Frame, *, seed: int, borrow: bool = False
+) -> Frame | Dropped:
+    """Like `prepare`, for a chain that `stacks_first`. The result is for `add_to_window`.
+
+    With `borrow`, it may have views of the frame, for a caller that serialises it anyway.
+    """
     index = window_index(chain)
     window = chain[index]
     fields = field_arrays(chain)
@@ -114,7 +119,7 @@ def stacked(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | D
         return prepared
 
     if isinstance(window, FieldCheck):  # convert and check here: the driver may not see the values
-        sample = _to_sample(chain, frame, prepared, fields)
+        sample = _to_sample(chain, frame, prepared, fields, borrow=borrow)
         if isinstance(sample, Dropped):
             return sample
         return replace(prepared, arrays=sample.arrays, member=frame.member)
@@ -126,7 +131,10 @@ def stacked(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | D
 
     def stack(prepared: Frame) -> Frame:
         assert supports(window, StacksFrames)
-        return replace(prepared, arrays={**arrays, **window.stack(prepared)}, member=frame.member)
+        for name, array in window.stack(prepared).items():
+            lasts = array.flags.owndata or (borrow and _is_view_of(array, frame))
+            arrays[name] = array if lasts else array.copy()
+        return replace(prepared, arrays=arrays, member=frame.member)
 
     return _guarded(window, prepared, stack)
 
@@ -255,6 +263,11 @@ def _output_defect(stage: Transform, frame: Frame, fields: Collection[str]) -> s
     return ""
 
 
+def _is_view_of(array: Array, frame: Frame) -> bool:
+    """Return whether an array lies in a reader's memory. A stage may reuse its own."""
+    return any(np.may_share_memory(array, read) for read in frame.arrays.values())
+
+
 def _copy_needed(
     chain: Sequence[Transform], later: Sequence[Transform], frame: Frame
 ) -> dict[str, Array]:
@@ -271,7 +284,12 @@ def _copy_needed(
 
 
 def _to_sample(
-    chain: Sequence[Transform], original: Frame, result: Frame, fields: Collection[str]
+    chain: Sequence[Transform],
+    original: Frame,
+    result: Frame,
+    fields: Collection[str],
+    *,
+    borrow: bool = False,
 ) -> Sample | Dropped:
     """Copy the output arrays, so that a small sample does not keep a large frame alive.
 
@@ -280,6 +298,7 @@ def _to_sample(
         original: The frame that the stages received. It gives the sample its key and its box.
         result: The frame that the last stage returned.
         fields: The names of the arrays that hold fields.
+        borrow: Whether to keep views of `original`.
     """
     keeps_integers = is_ragged(chain)
     masked = bool(result.summaries) and not keeps_integers
@@ -288,7 +307,7 @@ def _to_sample(
         array = result.arrays[name]
         if not stored.is_stored(array):
             dtype = _sample_dtype(array, is_field=name in fields, keeps_integers=keeps_integers)
-            array = np.array(array, dtype=dtype)
+            array = array.astype(dtype, copy=not (borrow and _is_view_of(array, original)))
         arrays[name] = array
         if not shapes_match(array.shape, shape):
             reason = f"'{name}': expected shape {shape}, got {array.shape}"

@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError, StreamBroken, StreamError
+from workflow.process import channel
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
 from workflow.streams.openpmd.schema import RANK_TABLE
@@ -53,6 +54,7 @@ WRITER_GONE = "Writer failed before returning data"  # SST's error text
 AT_ONCE = (
     256  # requests in flight; SST searches them all for each reply, so 12,000 are 4 times slower
 )
+AT_ONCE_BYTES = 2**24  # in flight; SST receives them into buffers of its own first
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 
 
@@ -235,9 +237,9 @@ class EngineStep:
     def _allocate(self, name: str, start: Sequence[int], count: Sequence[int], kind: str) -> Array:
         """Allocate the buffer for a selection, filled with NaN if any of it was not written."""
         if not count or 0 in count or self._is_fully_written(name):
-            return np.empty(count, DTYPES[kind])
+            return channel.empty(count, DTYPES[kind])
         if is_covered(start, count, self.spans(name)):
-            return np.empty(count, DTYPES[kind])
+            return channel.empty(count, DTYPES[kind])
         nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
         record = re.sub(r"/\d+/", "/", name)  # the same in every iteration
         self._warnings.warn(f"holes {record}", f"{name}: elements never written are read as NaN")
@@ -262,6 +264,7 @@ class EngineStep:
         # BP4 retries a failed deferred read in every later call, which would end the stream.
         mode = bindings.Mode.Sync if self._engine.Type() == "BP4Reader" else bindings.Mode.Deferred
         arrays = []
+        pending_bytes = 0
         try:
             for name, (start, count) in wanted:
                 variable = self._io.InquireVariable(name)
@@ -275,8 +278,10 @@ class EngineStep:
                     if count:
                         variable.SetSelection((start, count))
                     self._engine.Get(variable, array, mode)
-                    if len(arrays) % AT_ONCE == 0:
+                    pending_bytes += array.nbytes
+                    if len(arrays) % AT_ONCE == 0 or pending_bytes >= AT_ONCE_BYTES:
                         self._engine.PerformGets()
+                        pending_bytes = 0
             self._engine.PerformGets()
         except DataError:
             self._abandoned += arrays

@@ -16,6 +16,7 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.presence import ReaderStatusFile
+from workflow.streams.sst.tuning import release_freed_memory
 from workflow.types import Box, Dropped, Frame, Member, StreamState
 
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ class ReaderService(Service):
         self._last_records: Sequence[str] | None = None  # of the last call, if it read all boxes
         self._expected_records: Sequence[str] | None = None  # the same, of the last iteration
         self._read_ahead: SharedMemoryBuffer | None = None  # the reply to the expected call
+        self._largest_bytes = READ_AHEAD_BYTES  # of the replies after which the heap was trimmed
 
     def open(self, setup: ReaderSetup) -> ReaderReport[None]:
         """Wait until the writer admits this reader."""
@@ -140,7 +142,15 @@ class ReaderService(Service):
             channel.deliver(self._read_ahead)
             self._read_ahead = None
         else:
-            channel.send(self.execute(call))
+            channel.deliver(self._transfer(channel, call))
+
+    def _transfer(self, channel: SharedMemoryChannel, call: Call) -> SharedMemoryBuffer:
+        """Run a call, in which the engine reads straight into the memory of the reply."""
+        reply = channel.prepare_result(lambda: self.execute(call))
+        if reply.array_bytes > 2 * self._largest_bytes:  # most of it went through the heap
+            self._largest_bytes = reply.array_bytes
+            release_freed_memory()
+        return reply
 
     def _start_read_ahead(self, channel: SharedMemoryChannel) -> None:
         if self._held is None:
@@ -149,7 +159,7 @@ class ReaderService(Service):
         self._last_records = None
         if self._expected_records and self._held.size() >= READ_AHEAD_BYTES:
             call = Call("read", (self._held.boxes, self._expected_records, None))
-            self._read_ahead = channel.prepare(self.execute(call))
+            self._read_ahead = self._transfer(channel, call)
 
     def _discard_read_ahead(self, channel: SharedMemoryChannel) -> None:
         if self._read_ahead is not None:

@@ -19,6 +19,7 @@ from workflow.types import Array
 
 MAX_LOG = 2000  # insertions and batches between two snapshots
 OFTEN = 8  # snapshots while a shard of references receives as many samples as it holds
+SPACING_S = 1.0  # between them in a fast stream: Ray registers each reference of each snapshot
 
 REPEAT_S = 0.2  # allowed for each of them when a replacement repeats them
 
@@ -60,6 +61,7 @@ class ShardSupervisor:
         self._capacity = capacity
         self._checkpointed = checkpointed
         self._snapshot: Any = None
+        self._snapshot_at = -SPACING_S  # on the dispatcher's clock
         self._log: list[ShardCall] = []
         self._samples = self._calls = 0  # since the last snapshot was requested
         self._backlog = 0  # repeated work that precedes new calls
@@ -76,7 +78,8 @@ class ShardSupervisor:
         actor, until the actor drops the reference or receives it as an argument again. Frames stay
         in a reservoir ever longer, so the shard is regularly sent its last snapshot.
         """
-        if self._capacity and (self._samples >= self._capacity or self._calls >= MAX_LOG):
+        if self._snapshot_due():
+            self._snapshot_at = self._driver.dispatcher.now()
             if self._by_reference and self._snapshot is not None:
                 self._driver.executor.call(self.node, "revisit", self._snapshot)
             call.snapshot = self._driver.executor.call(self.node, "state").reference
@@ -85,6 +88,11 @@ class ShardSupervisor:
         self._calls += max(1, call.steps)
         self._log.append(call)
         self._send(call)
+
+    def _snapshot_due(self) -> bool:
+        is_recent = self._driver.dispatcher.now() < self._snapshot_at + SPACING_S
+        samples = self._capacity * (OFTEN if self._by_reference and is_recent else 1)
+        return bool(self._capacity) and (self._samples >= samples or self._calls >= MAX_LOG)
 
     def snapshot_often(self, held: int) -> None:
         """Adapt to a shard that holds `held` samples by reference.

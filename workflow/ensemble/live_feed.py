@@ -1,0 +1,160 @@
+"""Read a member's live stream in a helper process, as a dying writer can crash or hang its reader.
+
+The helper reads ahead, and sends small outputs many at a time. After a stream has ended cleanly it
+serves the next member, which saves starting a process.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from workflow.ensemble.feeds import Output, StreamFeed
+from workflow.errors import BillowError, NodeLost, StreamTimeout
+from workflow.process.channel import SharedMemoryChannel
+from workflow.process.helper import HelperLost, HelperProcess
+from workflow.process.service import Service
+from workflow.streams.openpmd.step import UNFORWARDED, take_warnings
+from workflow.streams.sst.contact import GRACE_S, explain_hang
+from workflow.streams.sst.presence import adios_version
+from workflow.streams.sst.tuning import reader_environment
+from workflow.streams.status import OVER
+from workflow.types import StreamState
+from workflow.utils.backoff import Backoff
+from workflow.utils.processes import python_environment
+
+MAX_OUTPUTS = 32  # in one reply
+MAX_BYTES = 2**20  # a reply of this size takes no further output
+GATHER_S = 0.1  # for which the first output of a reply waits for others
+FIRST_PAUSE_S = 1e-3  # between polls of the stream
+
+
+@dataclass
+class Outputs:
+    """A reply of the helper. `state` and `error` apply after the outputs."""
+
+    outputs: list[Output] = field(default_factory=list)
+    state: StreamState = StreamState.RUNNING
+    error: BillowError | None = None
+    warnings: Sequence[str] = ()
+
+
+class FeedService(Service):
+    """Reads one stream at a time."""
+
+    def open(self, path: Path, options: Mapping[str, Any]) -> Outputs:
+        self._feed = StreamFeed("sst", path, **options)
+        return Outputs()
+
+    def read(self) -> Outputs:
+        """Wait for the next outputs, or for the end of the stream."""
+        reply = Outputs()
+        try:
+            self._fill(reply)
+        except BillowError as e:
+            reply.error = self.explain(e)
+        if reply.state in OVER:
+            self._feed.close()
+        reply.warnings = take_warnings()
+        return reply
+
+    def _fill(self, reply: Outputs) -> None:
+        backoff = Backoff(FIRST_PAUSE_S)
+        until = float("inf")
+        size = 0
+        while len(reply.outputs) < MAX_OUTPUTS and size < MAX_BYTES and time.monotonic() < until:
+            output = self._feed.poll()
+            if output is not None:
+                reply.outputs.append(output)
+                variables = output.content.variables.values()
+                size += sum(block.nbytes for array in variables for _, block in array.blocks)
+                until = min(until, time.monotonic() + GATHER_S)
+                backoff.reset()
+            elif self._feed.state() in OVER:
+                reply.state = self._feed.state()
+                return
+            else:
+                time.sleep(backoff.next_s())
+
+    def serve(self, channel: SharedMemoryChannel) -> None:
+        call = channel.receive()
+        channel.deliver(channel.prepare_result(lambda: self.execute(call)))
+
+
+_idle_helpers: list[HelperProcess[FeedService]] = []
+
+
+class LiveFeed:
+    """A `Feed` that never waits for its stream. The options are those of `streams.open_reader`."""
+
+    pid: int | None = None
+
+    def __init__(self, path: Path, *, deadline_s: float, **options: Any) -> None:
+        self.empty_at = 0.0
+        self._outputs: deque[Output] = deque()
+        self._reply: Outputs | None = None  # the latest
+        self._deadline_s = deadline_s
+        self._helper: HelperProcess[FeedService] | None = _take_helper()
+        self._began = time.monotonic()
+        self._helper.submit(FeedService.open, path, {**options, "deadline_s": deadline_s})
+
+    def poll(self) -> Output | None:
+        now = time.monotonic()
+        if not self._outputs and self._helper is not None and self._helper.wait(0.0):
+            self._receive(self._helper)
+        if self._outputs:
+            return self._outputs.popleft()
+        if self._reply is None:
+            if now - self._began > self._deadline_s + GRACE_S:
+                raise StreamTimeout(explain_hang(self._deadline_s, adios_version()))
+        elif self._reply.error is not None:
+            raise self._reply.error
+        else:
+            self.empty_at = now
+        return None
+
+    def _receive(self, helper: HelperProcess[FeedService]) -> None:
+        try:
+            reply: Outputs = helper.result()
+        except HelperLost as e:
+            raise NodeLost(f"the stream's reader process has exited ({e})") from None
+        UNFORWARDED.extend(reply.warnings)
+        self._outputs += reply.outputs
+        reply.outputs.clear()  # they must not keep the helper's buffer in use
+        self._reply = reply
+        if reply.state is StreamState.ENDED:
+            self._helper = None
+            _idle_helpers.append(helper)
+        elif reply.state in OVER or reply.error is not None:
+            self.close()
+        else:
+            helper.submit(FeedService.read)
+
+    def state(self) -> StreamState:
+        return StreamState.RUNNING if self._outputs or self._reply is None else self._reply.state
+
+    def close(self) -> None:
+        if self._helper is not None:
+            self._helper.close()
+            self._helper = None
+
+
+def close_idle_helpers() -> None:
+    """End the helpers that wait for another member."""
+    with suppress(IndexError):
+        while True:
+            _idle_helpers.pop().close()
+
+
+def _take_helper() -> HelperProcess[FeedService]:
+    with suppress(IndexError):
+        while (helper := _idle_helpers.pop()).has_exited():
+            helper.close()
+        return helper
+    environment = reader_environment(python_environment())
+    return HelperProcess(FeedService, environment=environment, copy_below_bytes=MAX_BYTES)

@@ -1,0 +1,97 @@
+"""Import Ray and PyTorch once for all actors of a run on one machine.
+
+A server starts before the driver loads its plug-ins, and imports beside it. Each Ray worker is
+then a fork of it (see `ray_agent`), which starts at once and shares the memory of the modules. The
+server runs no code of the user and computes nothing, so a fork inherits no thread pool. If it dies,
+the actors continue, and new ones start as ordinary processes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from workflow.process.signals import STOPS
+from workflow.runtime.ray_agent import FORK_SERVERS
+from workflow.runtime.ray_variables import LOCAL_RAY, NO_ROUTE_LOOKUP, OWN_RAY, QUIET
+from workflow.streams.sst.tuning import TUNABLES, reader_environment
+from workflow.utils import gpus
+from workflow.utils.processes import PYTHON, python_environment
+
+if TYPE_CHECKING:
+    from workflow.config.loader import Config
+
+ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
+READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
+SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
+LEARNERS = (*SHARDS, "learners.peers.worker")
+TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
+GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
+
+_servers: dict[str, str] = {}  # the malloc settings of each running one, by address
+
+
+@contextmanager
+def for_run(config: Config) -> Iterator[None]:
+    """Run the servers for the actors of a config, if its run will start Ray."""
+    has_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
+    several_threads = any(cpus >= 2 for cpus in config.cluster.cpus.values())  # for NumPy
+    if config.cluster.address is not None or has_ray or several_threads:
+        yield
+        return
+    usual = DEFAULTS | OWN_RAY | LOCAL_RAY | python_environment() | QUIET | NO_ROUTE_LOOKUP
+    # With the readers' malloc cache, a learner's heap would fragment to ten times its size.
+    with running(modules_for(config), usual), running(READERS, reader_environment(usual)):
+        yield
+
+
+def modules_for(config: Config) -> Sequence[str]:
+    """Return the modules of shards and learners. With GPUs, each learner imports its PyTorch."""
+    if gpus.listed() or any(map(os.path.exists, GPU_DEVICES)):
+        return SHARDS
+    built_in = str(config.learners.optimizer.get("use")).startswith("learners.optimizers:")
+    if built_in and config.learners.schedule is None:
+        return LEARNERS
+    return (*LEARNERS, TORCH_OPTIM)
+
+
+@contextmanager
+def running(modules: Sequence[str], environment: Mapping[str, str]) -> Iterator[None]:
+    """Run a server with these modules, for the workers with the same malloc settings."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("")  # an unused abstract address
+        listener.listen(socket.SOMAXCONN)  # requests wait here until the imports are done
+        address = listener.getsockname()[1:].decode()
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # as in Ray's other processes
+        try:
+            server = subprocess.Popen(
+                [*PYTHON, "-m", f"{__name__}_main", str(listener.fileno()), *modules],
+                stdin=subprocess.PIPE,  # it dies when this closes
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,  # an error recurs in the actors, which report it
+                pass_fds=[listener.fileno()],
+                env=environment,
+            )
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    with server:
+        _servers[address] = environment.get(TUNABLES, "")
+        try:
+            yield
+        finally:
+            del _servers[address]
+            server.kill()
+
+
+def variables() -> dict[str, str]:
+    """Return the environment through which a raylet's workers find the servers."""
+    oldest_last = reversed([*_servers.items()])
+    return {FORK_SERVERS: json.dumps({tunables: address for address, tunables in oldest_last})}

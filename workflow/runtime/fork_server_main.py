@@ -1,0 +1,93 @@
+"""The process of `workflow.runtime.fork_server`.
+
+python -m workflow.runtime.fork_server_main LISTENER_FD MODULE...
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import json
+import os
+import resource
+import runpy
+import signal
+import socket
+import sys
+from collections.abc import Mapping
+
+from workflow.process.parent_death import exit_with_pipe
+from workflow.runtime.ray_agent import peer_of
+
+# Libraries read these variables when they are loaded, so a fork cannot have other values.
+READ_ON_IMPORT = (
+    *("LD_", "GLIBC_", "MALLOC_", "NPY_", "OMP_", "MKL_", "OPENBLAS_"),
+    *("TORCH_", "TORCHDYNAMO_", "PYTORCH_", "ATEN_", "DNNL_", "ONEDNN_"),
+)
+
+
+def main() -> None:
+    """Import the modules, and run the script of each request in a fork."""
+    listener_fd, *modules = sys.argv[1:]
+    exit_with_pipe(sys.stdin.fileno())
+    gc.disable()
+    for module in modules:
+        importlib.import_module(module)
+    gc.freeze()  # a collection would copy the shared pages
+    gc.enable()
+    with socket.socket(fileno=int(listener_fd)) as listener:
+        line = _fork_for_each(listener)
+
+    client = peer_of(line)
+    _, streams, _, _ = socket.recv_fds(line, 1, 3)
+    with line.makefile("rb") as text:
+        request = json.loads(text.readline())
+    if not _fits(request["environment"]):
+        os._exit(0)
+    _imitate(client, streams, request["environment"])
+    exit_with_pipe(line.fileno())
+    line.send(b"s")
+    line.detach()  # it stays open until the process has ended
+    sys.argv = request["arguments"]
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _fork_for_each(listener: socket.socket) -> socket.socket:
+    """Return each connection in a process of its own. The server itself never returns."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
+    while True:
+        line, _ = listener.accept()
+        if os.fork() == 0:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            return line
+        line.close()
+
+
+def _fits(environment: Mapping[str, str]) -> bool:
+    names = (name for name in environment if name.startswith(READ_ON_IMPORT))
+    return all(environment[name] == os.environ.get(name, "") for name in names)
+
+
+def _imitate(client: int, streams: list[int], environment: Mapping[str, str]) -> None:
+    """Take on the state that the script would have had in the client's process."""
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    os.chdir(f"/proc/{client}/cwd")
+    group = os.getpgid(client)
+    os.setpgid(0, 0 if group == client else group)
+    for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC, resource.RLIMIT_AS):
+        resource.setrlimit(limit, resource.prlimit(client, limit))
+    os.environ.clear()
+    os.environ.update(environment)
+    folders = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    sys.path[:] = dict.fromkeys([*folders, *sys.path])
+    importlib.invalidate_caches()
+    if "numpy.random" in sys.modules:  # or all forks would draw the same numbers
+        sys.modules["numpy.random"].seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
+
+
+if __name__ == "__main__":
+    main()
