@@ -9,6 +9,7 @@ from pkgutil import resolve_name
 import pytest
 
 import billow
+from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
 from workflow.cli.app import _benchmarks, _parse, _parser
 from workflow.compat import canonical
@@ -71,12 +72,11 @@ def test_api_page_lists_exactly_the_public_names():
             assert re.findall(r"[(* ](\w+)", signature) == list(parameters)
 
 
-def public_paths():
-    """Return the "module:Name" of every entry in the API page's table of modules."""
-    rows = re.findall(
-        r"^\| `(\w+\.[\w.]+)` \| ((?:`\w+`(?:, )?)+) \|$", prose(DOCS / "api.md"), re.M
-    )
-    return {f"{module}:{one}" for module, names in rows for one in re.findall(r"\w+", names)}
+def test_plug_in_reference_is_current():
+    page = (DOCS / "plugins.md").read_text(encoding="utf-8")
+    assert page == render(), "Run: python docs/plugin_reference.py > docs/plugins.md"
+    assert "| `momentum_prev` | boolean | `false` |" in page  # an inherited setting
+    assert "`liars`" not in page  # an alias of an old release
 
 
 def test_public_plug_ins_exist_under_their_current_paths():
