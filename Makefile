@@ -9,7 +9,7 @@ TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 
-.PHONY: run test test-slow kernels lint bench clean
+.PHONY: run test test-slow kernels lint docs bench clean
 
 run: .venv/installed
 	$(BIN)/billow run $(CONFIG) --page
@@ -31,6 +31,9 @@ lint: .venv/installed-test
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
+docs: .venv/installed-docs
+	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --conf-dir docs . build/html
+
 bench: .venv/installed-test
 	$(BIN)/billow bench workflow
 
@@ -41,6 +44,10 @@ bench: .venv/installed-test
 
 .venv/installed-test: pyproject.toml .venv/installed
 	$(INSTALL) --editable '.[test]'
+	touch $@
+
+.venv/installed-docs: pyproject.toml .venv/installed
+	$(INSTALL) --editable '.[docs]'
 	touch $@
 
 clean:
