@@ -42,6 +42,7 @@ class MLflow(Tracker):
 
     def start(self, config: Mapping[str, Any], run_id: str) -> None:
         os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
+        os.environ["MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT"] = "true"  # it may hold a password
         mlflow = self._mlflow = importlib.import_module("mlflow")
         uri = self.uri or mlflow.get_tracking_uri()
         with self._opened(uri) as client:
