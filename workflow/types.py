@@ -76,7 +76,8 @@ def _freeze(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Return read-only views of the arrays; the originals stay writable."""
     frozen = {}
     for name, array in arrays.items():
-        if is_stored(array):
+        is_frozen = type(array) is np.ndarray and not array.flags.writeable
+        if is_frozen or is_stored(array):
             frozen[name] = array
             continue
         view = np.asarray(array).view()

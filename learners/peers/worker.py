@@ -24,6 +24,7 @@ from learners.peers.checksums import CheckedTransport
 from learners.peers.collective import CollectiveMean, Compute
 from learners.peers.direct import DirectAllReduce
 from learners.peers.equivocation import Equivocator
+from learners.peers.gathered_mean import MAX_VALUES, GatheredMean
 from learners.peers.in_process import InProcessTransport
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.overlap import Ready
@@ -102,6 +103,7 @@ class Aggregation:
         optimizer: The optimizer plug-in, for its shards.
         threads: Number of torch threads, for the same.
         checksums: Whether messages need them, because the ranks do not compare digests.
+        plain: Whether the learners themselves aggregate, without votes or attacks.
     """
 
     rule: Rule
@@ -115,6 +117,7 @@ class Aggregation:
     optimizer: Optimizer | None = None
     threads: int = 1
     checksums: bool = False
+    plain: bool = False
 
 
 def start_worker(
@@ -239,7 +242,7 @@ class Worker:
         buffers = max(count, group.size) + 2
         if self._equivocation:
             buffers += count
-        messages = 64 * (count + 1) * (count + group.size)
+        messages = 64 * (count + 1) * (count + group.size) + 8 * MAX_VALUES
         capacity = buffers * (shape.size + ALIGN) + messages
 
         def listen() -> Any:
@@ -287,6 +290,8 @@ class Worker:
 
     def _direct_all_reduce(self, transport: Transport) -> DirectAllReduce:
         settings = self._aggregation
+        is_local = isinstance(transport, SharedMemoryTransport) or transport.group.size == 1
+        is_small = self._shape.size * settings.gradients <= MAX_VALUES
         kind = DirectAllReduce
         if settings.sharded_plugin:
             kind = ShardedPluginAllReduce
@@ -294,6 +299,8 @@ class Worker:
             kind = PluginAllReduce
         elif settings.weighing:
             kind = WeighingAllReduce
+        elif settings.plain and type(settings.rule) is Mean and is_local and is_small:
+            kind = GatheredMean
         reduction = kind(
             transport,
             settings.rule,
@@ -380,14 +387,15 @@ class Worker:
 
     def _advance(self) -> Any:
         """Return the result of the running exchanges or, inline, None at their next wait."""
-        inline = isinstance(self._transport, InProcessTransport)
+        transport = self._transport
+        takes_turns = isinstance(transport, InProcessTransport) and transport.group.size > 1
         running = self._running
         assert running is not None
         self._running = None  # unless it pauses below
         self._resumed_at = time.perf_counter()
         try:
             next(running)
-            while not inline:
+            while not takes_turns:
                 next(running)
         except StopIteration as end:
             return end.value

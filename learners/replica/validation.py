@@ -51,6 +51,7 @@ class ValidatingReplica(ModelReplica):
         for name, arrays in windows.items():  # large ones are gathered on each access
             losses[name] = self.evaluate(arrays, state)
             samples[name] = ragged.count_samples(arrays)
+            del arrays  # before the next one is gathered
         return {"losses": losses, "rows": samples, "busy_s": time.perf_counter() - began}
 
     def evaluate(

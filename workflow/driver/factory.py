@@ -178,6 +178,7 @@ class ActorFactory:
         wanted = self._config.reducer
         # Where the ranks compare digests, these also show damaged messages.
         trusted = plan.reducer_ranks or (plan.mean and not wanted.votes)
+        has_attacks = plan.attacks or plan.reducer_attacks
         aggregation = plugins.load(f"{WORKER}:Aggregation", "learners.use")(
             rule=plan.rule,
             gradients=plan.gradients,
@@ -190,6 +191,7 @@ class ActorFactory:
             optimizer=plan.optimizer,
             threads=self._config.learners.threads,
             checksums=trusted and wanted.replicas == 1,
+            plain=not (wanted.votes or plan.reducer_ranks or has_attacks),
         )
         options = {
             "use": use,

@@ -55,6 +55,9 @@ class Attempt(Protocol):
     def last_line(self) -> str:
         """Return the last line of its log, or ""."""
 
+    def connect(self) -> None:
+        """Open its live stream before its turn, if there is one yet."""
+
     def poll(self) -> Output | None: ...
     def close(self) -> None: ...
 
@@ -78,6 +81,9 @@ class FeedAttempt:
 
     def last_line(self) -> str:
         return ""
+
+    def connect(self) -> None:
+        pass
 
     def poll(self) -> Output | None:
         output = self._feed.poll()
@@ -164,6 +170,12 @@ class ProcessAttempt:
             file.seek(max(0, file.seek(0, os.SEEK_END) - 300))
             return sanitise_text(file.read().decode(errors="replace").strip().splitlines()[-1])
         return ""
+
+    def connect(self) -> None:
+        if self._feed is None and self._process.poll() is None:
+            with suppress(BillowError):  # `poll` meets it again, and reports it
+                make = self._find(exited=False)
+                self._feed = None if make is None else self._open_feed(make)
 
     def poll(self) -> Output | None:
         try:

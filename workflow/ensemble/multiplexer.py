@@ -144,6 +144,8 @@ class Multiplexer:
                 return self._publish(member, output)
             if not self._queued(index) and self._ensemble.order == "fixed":
                 break
+        for running in self._running.values():  # each handshake takes 0.4 s
+            running.attempt.connect()
         return None
 
     def waiting_for(self) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 RESERVE_BYTES = 2**28
 TRAILER_BYTES = 2**22  # the allocator marks the end of the file
+GROWTH_BYTES = 2**20  # of the store, from which a scan is worth its time
 SCAN_EVERY = 20  # renewals, in case Ray has left a gap before the pages that it wrote
 
 
@@ -45,7 +46,10 @@ class StoreReserve:
         scan_due = self._renewals % SCAN_EVERY == 0 or self._allocated <= self._used
         self._renewals += 1
         size = os.fstat(store).st_size
-        grown = self._used < size and os.lseek(store, self._used, os.SEEK_HOLE) > self._used
+        grown = (
+            self._used < size
+            and os.lseek(store, self._used, os.SEEK_HOLE) > self._used + GROWTH_BYTES
+        )
         if not (grown or scan_due):
             return
         with suppress(OSError):  # no more data; allocated pages count as holes until written

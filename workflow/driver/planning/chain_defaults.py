@@ -9,9 +9,11 @@ from typing import Any
 from workflow import plugins
 from workflow.config.aliases import current_path
 from workflow.config.loader import Config
+from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.protocols import Normaliser, Transform
+from workflow.stored import LARGE_BYTES
 from workflow.transform_abilities import (
     HasDefaults,
     Sampler,
@@ -21,6 +23,8 @@ from workflow.transform_abilities import (
     supports,
 )
 from workflow.windows import TimeWindows
+
+SMALL_PREFETCH = 32  # iterations
 
 
 def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
@@ -44,6 +48,18 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
     if windows is not None and holds_out_frames:
         _check_validation_period(windows, config.validation.every)
     return config
+
+
+def with_source_defaults(config: Config, schema: SourceSchema) -> Config:
+    """Let one actor read files whose iterations are one small box, many of them in each call.
+
+    Several actors would each need a call for every iteration, which costs more than its transforms.
+    """
+    is_small = schema.file_bytes is not None and schema.file_bytes < LARGE_BYTES
+    if not is_small or schema.boxes != 1 or config.source.secondary_streams or config.faults:
+        return config
+    config = _with_default(config, "transforms", "count", 1)
+    return _with_default(config, "transforms", "prefetch", SMALL_PREFETCH)
 
 
 def _with_default(config: Config, section_name: str, field: str, value: Any) -> Config:

@@ -29,6 +29,7 @@ from workflow.driver.planning.chain_defaults import (
     build_sampler,
     check_rollouts,
     with_chain_defaults,
+    with_source_defaults,
 )
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
@@ -221,6 +222,7 @@ def _plan(config: Config) -> Plan:
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     normaliser, moments = _pretrained_statistics(model, normaliser)
     schema = infer_source_schema(config, producer)
+    config = with_source_defaults(config, schema)
     boxes = schema.boxes
     chains.check(chain, schema.records)
     if boxes is not None:

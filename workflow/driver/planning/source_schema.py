@@ -38,6 +38,7 @@ class SourceSchema:
     records: tuple[str, ...] | None = None  # of an iteration
     boxes: int | None = None  # of an iteration
     iterations: int | None = None
+    file_bytes: int | None = None  # of the largest iteration, if the source consists of files
 
 
 def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
@@ -89,6 +90,7 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
     schema = SourceSchema(
         boxes=source.tile_count or main.boxes,
         iterations=len(main.iterations) if main.finished else None,
+        file_bytes=main.iteration_bytes,
     )
     records = {*main.records, *main.occasional}
     for name, secondary in source.secondary_streams.items():

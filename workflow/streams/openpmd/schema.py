@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -79,6 +80,7 @@ class Layout:
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
 
 
+@lru_cache(maxsize=1024)
 def stored_type(dtype: np.dtype[Any], name: str) -> np.dtype[Any]:
     """Return the ADIOS2 type that holds a dtype's values exactly, or raise DataError."""
     if dtype.kind not in "biufc" or dtype.char in "gG":

@@ -239,15 +239,15 @@ class ReaderRegistry:
         return any(found is phase and reader.lives() for found, reader in self._scan())
 
     def _scan(self) -> list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
-        folder = Path(self.stream + FOLDER)
+        folder = self.stream + FOLDER
         try:
-            changed_ns = folder.stat().st_mtime_ns
+            changed_ns = os.stat(folder).st_mtime_ns
         except OSError:
             return []
         if changed_ns != self._changed_ns:
             # Do not cache a recent mtime: a file added within the same tick would be missed.
             self._changed_ns = changed_ns if time.time_ns() - changed_ns > TICK_NS else None
-            self._readers = list(_read_status_files(folder))
+            self._readers = list(_read_status_files(Path(folder)))
         return self._readers
 
 
