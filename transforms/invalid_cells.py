@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -78,6 +79,13 @@ def _forms_of(fill: float) -> set[float]:
     return {fill, single or fill}
 
 
+class _Masked(NamedTuple):
+    """A copy of a real field with NaN in place of one value, and the extremes of the rest."""
+
+    values: Array
+    rest: scans.Extremes
+
+
 class _Cells:
     """One component. Its values are copied before the first change."""
 
@@ -101,16 +109,10 @@ class _Cells:
         if not where:  # otherwise `mask` does so, after the last channel
             self._measure()
 
-    def _remove_value(self, value: float) -> bool:
-        """Mask a value of a real field and measure the rest. Return whether any cell had it."""
-        masked = np.empty(self.values.shape, np.result_type(self.values.dtype, np.float32))
-        rest = scans.convert(self.values, masked, fill=value)
-        if rest.invalid == self._invalid:
-            return False
-        self.values = masked
+    def _replace(self, masked: _Masked) -> None:
+        self.values = masked.values
         self.changed = True
-        self._low, self._high, self._invalid = rest
-        return True
+        self._low, self._high, self._invalid = masked.rest
 
     def mask(self, fill_value: float | None, detect: bool) -> None:
         if self.values.dtype.kind == "c" and (cells := np.isnan(self.values)).any():
@@ -128,8 +130,11 @@ class _Cells:
         """Mask a known fill value. Return whether any cell had it."""
         if self.values.dtype in scans.FLOATS:
             forms = {float(self.values.dtype.type(form)) for form in _forms_of(fill)}
-            found = [self._remove_value(form) for form in forms if self._low <= form <= self._high]
-            return any(found)
+            invalid = self._invalid
+            for form in forms:
+                if self._low <= form <= self._high:
+                    self._replace(_without(self.values, form))
+            return self._invalid > invalid
         cells = equals_fill(self.values, fill)
         if not cells.any():
             return False
@@ -149,13 +154,15 @@ class _Cells:
         sample = np.sort(values.flat[:: values.size // SAMPLED | 1]).astype(np.float64)
         sample = sample[sample.searchsorted(low, "right") : sample.searchsorted(high)]
         for value in (low, high):
-            if MIN_FILL <= abs(value) < math.inf and _is_fill(values, value, sample):
-                if where:
-                    self._remove(where, values == value)
-                else:
-                    self._remove_value(value)
-                self.fills.append(value)
-                return True
+            masked = _without_fill(values, value, sample)
+            if masked is None:
+                continue
+            if where:
+                self._remove(where, values == value)
+            else:
+                self._replace(masked)
+            self.fills.append(value)
+            return True
         if low < high and (cells := _outliers(values, low, high, sample)) is not None:
             self._outlier = max(self._outlier, float(np.abs(values[cells].astype(float)).max()))
             self._remove(where, cells)
@@ -176,25 +183,31 @@ class _Cells:
         )
 
 
-def _is_fill(values: Array, value: float, sample: Array) -> bool:
-    """Return whether an extreme value is a fill value. `sample` has sorted ones in between."""
+def _without(values: Array, value: float) -> _Masked:
+    out = np.empty(values.shape, np.result_type(values.dtype, np.float32))
+    return _Masked(out, scans.convert(values, out, fill=value))
+
+
+def _without_fill(values: Array, value: float, sample: Array) -> _Masked | None:
+    """Mask an extreme value if it is a fill value. `sample` has sorted ones in between."""
+    if not MIN_FILL <= abs(value) < math.inf:
+        return None
     if any(math.isclose(value, usual, rel_tol=1e-6) for usual in USUAL_FILLS):
-        rest = scans.extremes(values, skip=value)
-        low, high = rest[:2] if rest.invalid < values.size else (0.0, 0.0)
+        masked = _without(values, value)
+        low, high = masked.rest[:2] if masked.rest.invalid < values.size else (0.0, 0.0)
         apart = min(abs(value - low), abs(value - high)) > (high - low) / 10
-        return apart and (low < high or not 0 < value < NETCDF_FILL / 2)
+        return masked if apart and (low < high or not 0 < value < NETCDF_FILL / 2) else None
     if len(sample) < MIN_CELLS or max(-sample[0], sample[-1]) * FILL_GAP > abs(value):
-        return False
+        return None
     if np.count_nonzero(np.diff(sample)) < MIN_CELLS - 1:  # such as a field of a few materials
-        return False
+        return None
     if np.count_nonzero(values == value) < 2:
-        return False
-    rest = scans.extremes(values, skip=value)
-    if -value not in (rest.low, rest.high):
-        return max(-rest.low, rest.high) <= abs(value) / FILL_GAP
-    sizes = np.abs(values)
-    equal = np.count_nonzero(sizes == abs(value))
-    return bool(equal == np.count_nonzero(sizes > abs(value) / FILL_GAP))
+        return None
+    masked = _without(values, value)
+    rest = masked.rest
+    if -value in (rest.low, rest.high):  # a fill value may come with both signs
+        rest = _without(masked.values, -value).rest
+    return masked if max(-rest.low, rest.high) <= abs(value) / FILL_GAP else None
 
 
 def _outliers(values: Array, low: float, high: float, sample: Array) -> Array | None:

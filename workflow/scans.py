@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import importlib
 import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -40,6 +43,12 @@ class Moments(NamedTuple):
     invalid: int
 
 
+Place = tuple[int, int, str]  # of an array: its address, size and type
+Results = dict[Place, tuple[Extremes, Moments] | None]
+
+_results: ContextVar[Results | None] = ContextVar("results", default=None)  # see `once_for`
+
+
 @cache
 def kernels() -> Any:
     """Return `workflow.kernels`. Only large runs need it."""
@@ -47,19 +56,17 @@ def kernels() -> Any:
         return importlib.import_module("workflow.kernels")
 
 
-def extremes(values: Array, *, skip: float = math.nan) -> Extremes:
-    """Return the extremes of real values, without NaN and those equal to `skip`."""
+def extremes(values: Array) -> Extremes:
+    """Return the extremes of real values, without NaN."""
     if _is_large(values):
-        return _scan(values, skip, 1.0, None)
-    rest = values if math.isnan(skip) else values[values != skip]
-    invalid = values.size - rest.size
-    if not rest.size:
-        return Extremes(math.nan, math.nan, invalid)
-    low = float(rest.min())
+        return _measured(values)[0]
+    if not values.size:
+        return Extremes(math.nan, math.nan, 0)
+    low = float(values.min())
     if not math.isnan(low):
-        return Extremes(low, float(rest.max()), invalid)
-    invalid += int(np.count_nonzero(np.isnan(rest)))
-    return Extremes(float(np.fmin.reduce(rest, None)), float(np.fmax.reduce(rest, None)), invalid)
+        return Extremes(low, float(values.max()), 0)
+    low, high = (float(choose.reduce(values, axis=None)) for choose in (np.fmin, np.fmax))
+    return Extremes(low, high, int(np.count_nonzero(np.isnan(values))))
 
 
 def convert(values: Array, out: Array, *, scale: float = 1.0, fill: float = math.nan) -> Extremes:
@@ -75,31 +82,58 @@ def convert(values: Array, out: Array, *, scale: float = 1.0, fill: float = math
         The extremes of the other values, before scaling.
     """
     if _is_large(values) and _is_large(out):
-        return _scan(values, fill, scale, out.reshape(-1))
+        return _scan(values, fill=fill, scale=scale, out=out.reshape(-1))[0]
     np.multiply(values, scale, out=out, dtype=np.float64, casting="same_kind")
-    if not math.isnan(fill):
-        out[values == fill] = np.nan
-    return extremes(values, skip=fill)
+    if math.isnan(fill):
+        return extremes(values)
+    filled = values == fill
+    out[filled] = np.nan
+    return extremes(np.where(filled, np.nan, values))
 
 
 def moments(values: Array) -> Moments:
-    """Return the moments of (n,) values with the compiled kernel, in float64."""
-    values = _flat(values if values.dtype in FLOATS else values.astype(np.float64))
+    """Return the moments of values with the compiled kernel, in float64."""
+    return _measured(values if values.dtype in FLOATS else values.astype(np.float64))[1]
+
+
+@contextmanager
+def once_for(arrays: Iterable[Array]) -> Iterator[None]:
+    """Measure each of these arrays at most once in the body, during which they must not change."""
+    large = [array for array in arrays if _is_large(array)]  # keeps their addresses taken
+    token = _results.set(dict.fromkeys(map(_place, large)))
+    try:
+        yield
+    finally:
+        _results.reset(token)
+
+
+def _place(array: Array) -> Place:
+    return array.ctypes.data, array.size, array.dtype.str
+
+
+def _measured(values: Array) -> tuple[Extremes, Moments]:
+    values = _flat(values)
+    results = _results.get() or {}
+    place = _place(values)
+    result = results.get(place) or _measure(values)
+    if place in results:
+        results[place] = result
+    return result
+
+
+def _measure(values: Array) -> tuple[Extremes, Moments]:
     sample = values[:: len(values) // SAMPLED | 1]
     sample = np.sort(sample[np.isfinite(sample)])
     mean = float(sample[len(sample) // 2]) if len(sample) else 0.0
     for _ in range(2):  # sums about a poor estimate of the mean lose the variance
-        *_, count, total, squares = kernels().scan(
-            values, values.dtype.type("nan"), 1.0, None, mean
-        )
-        if not count:
-            return Moments(math.nan, math.nan, len(values))
-        shift = total / count
-        mean += shift
-        variance = max(squares / count - shift * shift, 0.0)
-        if math.isinf(mean) or abs(shift) <= MAX_SHIFT * math.sqrt(variance):
+        found, total, squares = _scan(values, shift=mean)
+        count = len(values) - found.invalid or math.nan
+        error = total / count
+        mean += error
+        variance = max(squares / count - error * error, 0.0)
+        if not math.isfinite(mean) or abs(error) <= MAX_SHIFT * math.sqrt(variance):
             break
-    return Moments(mean, variance, len(values) - count)
+    return found, Moments(mean, variance, found.invalid)
 
 
 def _is_large(array: Array) -> bool:
@@ -113,9 +147,17 @@ def _flat(array: Array) -> Array:
     return flat
 
 
-def _scan(values: Array, fill: float, scale: float, out: Array | None) -> Extremes:
-    typed_fill = values.dtype.type(fill)
-    low, high, count, *_ = kernels().scan(_flat(values), typed_fill, float(scale), out, 0.0)
+def _scan(
+    values: Array,
+    *,
+    fill: float = math.nan,
+    scale: float = 1.0,
+    out: Array | None = None,
+    shift: float = 0.0,
+) -> tuple[Extremes, float, float]:
+    """Call the kernel. Return the extremes and its two sums."""
+    arguments = _flat(values), values.dtype.type(fill), float(scale), out, shift
+    low, high, count, total, squares = kernels().scan(*arguments)
     if not count:
         low = high = math.nan
-    return Extremes(low, high, values.size - count)
+    return Extremes(low, high, values.size - count), total, squares

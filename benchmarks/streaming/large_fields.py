@@ -1,8 +1,9 @@
 """Stream large 3-D fields live into a run on Ray, beside a bare ADIOS2 reader that keeps them.
 
 Each output has 8 boxes, windows have 4 + 1 frames, and training is almost free. The rate is the
-writer's, from output 16 on. Memory is the fall in the machine's available memory, writer included,
-so the machine must be otherwise idle.
+writer's: from output 16 of 40 on, or over the second half of a steady stream of 300.
+Memory is the fall in the machine's available memory, writer included, so the machine must be
+otherwise idle.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import sys
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
@@ -34,6 +36,23 @@ SMALL, LARGE = 128, 1280  # planes of an output: 32 and 320 MiB
 BUDGET_MB = 4096
 
 
+class Case(NamedTuple):
+    outputs: int = OUTPUTS
+    untimed: int = WARM_UP
+    kept: int = OUTPUTS  # by the bare reader
+    unit_si: float = 1.0
+    fill: str = ""  # the value of a quarter of the cells
+
+
+SHORT = Case()
+STEADY = Case(outputs=300, untimed=151, kept=16)
+VARIANTS = {
+    "a unitSI": STEADY._replace(unit_si=3.7),
+    "a mask of NaN": STEADY._replace(fill="nan"),
+    "a fill value": STEADY._replace(fill="-9999"),
+}
+
+
 @contextmanager
 def stream(mode: str, interface: str) -> Iterator[Any]:
     io = (owner := adios2.Adios()).declare_io("io")
@@ -45,24 +64,29 @@ def stream(mode: str, interface: str) -> Iterator[Any]:
     del owner
 
 
-def write(planes: int, interface: str = "lo") -> None:
+def write(planes: int, interface: str = "lo", case: Case = SHORT) -> None:
     """Write the outputs, and print the seconds per MB."""
     shape, depth, times = (planes, *PLANE), planes // BOXES, []
     field = np.random.default_rng(0).standard_normal(shape, np.float32)
+    if case.fill:
+        field[:, : PLANE[0] // 4] = float(case.fill)
     with stream("w", interface) as out:
-        for _ in range(OUTPUTS):
+        for output in range(case.outputs):
             out.begin_step()
+            if output == 0 and case.unit_si != 1:
+                out.write_attribute("u/unitSI", case.unit_si)
             for z in range(0, planes, depth):
                 out.write("u", field[z : z + depth], shape, [z, 0, 0], [depth, *PLANE])
             out.end_step()
             times.append(time.perf_counter())
-    print((times[-1] - times[WARM_UP - 1]) / (OUTPUTS - WARM_UP) / (field.nbytes / 1e6))
+    timed_s = times[-1] - times[case.untimed - 1]
+    print(timed_s / (case.outputs - case.untimed) / (field.nbytes / 1e6))
 
 
-def read() -> None:
+def read(case: Case = SHORT) -> None:
     with stream("r", "lo") as source:
-        kept = [source.read("u") for _ in source.steps()]
-    assert len(kept) == OUTPUTS
+        kept = deque((source.read("u") for _ in source.steps()), case.kept)
+    assert len(kept) == case.kept
 
 
 def config(contact: str = "live.sst") -> dict[str, Any]:
@@ -128,10 +152,12 @@ def memory_taken() -> Iterator[list[float]]:
         done.set()
 
 
-def beside_writer(command: Sequence[str], planes: int, folder: Path) -> float:
+def beside_writer(command: Sequence[str], planes: int, folder: Path, case: Case = SHORT) -> float:
     """Run a reader, and return the writer's milliseconds per MB."""
     options: dict[str, Any] = {"cwd": folder, "text": True, "env": python_environment()}
-    with subprocess.Popen(python(f"write({planes})"), stdout=subprocess.PIPE, **options) as writer:
+    with subprocess.Popen(
+        python(f"write({planes}, case={case})"), stdout=subprocess.PIPE, **options
+    ) as writer:
         try:
             call(command, folder=folder)
             return 1e3 * float(writer.communicate(timeout=60)[0].split()[-1])
@@ -139,22 +165,37 @@ def beside_writer(command: Sequence[str], planes: int, folder: Path) -> float:
             writer.kill()
 
 
-def billow(planes: int, *overrides: str) -> tuple[float, float, float]:
+def billow(planes: int, *overrides: str, case: Case = SHORT) -> tuple[float, float, float]:
     """Return the milliseconds per MB, and the GB taken in all and by the driver."""
     with tempfile.TemporaryDirectory() as name, memory_taken() as taken:
         (folder := Path(name)).joinpath("c.yaml").write_text(json.dumps(config()))
         command = [sys.executable, "-m", "billow", "run", "c.yaml", *overrides, "--out", "run"]
-        cost = beside_writer(command, planes, folder)
+        cost = beside_writer(command, planes, folder, case)
         summary = json.loads((folder / "run/summary.json").read_text())
     assert summary["ledger_closed"]
     assert not summary["frames_lost"]
     return cost, taken[0], summary["peak_memory_bytes"]["driver"] / 1e9
 
 
+def bare_reader(case: Case) -> float:
+    with tempfile.TemporaryDirectory() as name:
+        return beside_writer(python(f"read({case})"), SMALL, Path(name), case)
+
+
+def steady() -> list[dict[str, Any]]:
+    """Return the rate of a long stream, and what units and masks add to it."""
+    bare = bare_reader(STEADY)
+    plain = billow(SMALL, case=STEADY)[0]
+    rows = [row("steady stream", "ms per MB", plain, "bare SST reader", bare)]
+    for name, case in VARIANTS.items():
+        cost = billow(SMALL, case=case)[0]
+        rows.append(row(f"steady stream with {name}", "ms per MB", cost, "without", plain))
+    return rows
+
+
 def run(quick: bool = False) -> list[dict[str, Any]]:
     """Return rate and memory for 32 MiB outputs and, unless `quick`, for 320 MiB."""
-    with tempfile.TemporaryDirectory() as name:
-        bare = beside_writer(python("read()"), SMALL, Path(name))
+    bare = bare_reader(SHORT)
     cost, memory, driver = billow(SMALL)
     rows = [
         row("32 MiB outputs", "ms per MB", cost, "bare SST reader", bare),
@@ -162,6 +203,7 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         row("32 MiB outputs, driver", "GB", driver),
     ]
     if not quick:
+        rows += steady()
         members, driver = ensemble()
         rows += [
             row("32 MiB outputs of an ensemble", "ms per MB", members, "bare SST reader", bare),

@@ -43,13 +43,15 @@ learners:
   model: {use: "learners.supervised:Supervised", network: {use: "own:net"}}
   optimizer: {use: "learners.optimizers:Adam", lr: 0.01}
 """
-# Loaded by every Python process. Ray's agents run BEHAVIOUR before their imports.
+# Loaded by every Python process. Ray's agent runs BEHAVIOUR before its imports.
 AGENTS = """
 import os, pathlib, sys, time
-if any(word.endswith(("dashboard/agent.py", "agent/main.py")) for word in sys.orig_argv):
-    first = not pathlib.Path("agent").exists()
-    pathlib.Path("agent").touch()
-    BEHAVIOUR
+def hook(event, arguments):
+    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("agent/main.py"):
+        first = not pathlib.Path("agent").exists()
+        pathlib.Path("agent").touch()
+        BEHAVIOUR
+sys.addaudithook(hook)
 """
 MOUNTING = ("unshare", "--map-root-user", "--mount")
 

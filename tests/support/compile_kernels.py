@@ -7,10 +7,13 @@ that needs a kernel spends its timeouts on the compilation.
 
 from concurrent.futures import ProcessPoolExecutor
 
+import numpy as np
+
 from producers import flow, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.solver.pic import Shape
+from workflow import scans
 
 
 def compile_simulation() -> None:
@@ -21,8 +24,11 @@ def compile_simulation() -> None:
 def compile_reducers_and_flow() -> None:
     # These kernels declare their signatures, so importing them compiles them.
     from learners.reducers import kernels, sorting  # noqa: F401
-    from workflow import kernels as gathering  # noqa: F401
 
+    for dtype in scans.FLOATS:
+        values = np.zeros(scans.BLOCK + 1, dtype)
+        scans.extremes(values)
+        scans.convert(values, values.astype(np.float32))
     flow.warm_up()
 
 

@@ -95,10 +95,11 @@ def load_plan(config: ConfigLike, *overrides: str) -> Plan:
 def _planned(config: ConfigLike, *overrides: str, inline: bool) -> Iterator[Plan]:
     """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
     loaded = load_config(config, *overrides)
-    with nullcontext() if inline else fork_server.for_run(loaded):
+    with nullcontext() if inline else fork_server.for_learners(loaded):
         built = _plan_of(loaded, config)
         check_loggers(built.config)
-        yield built
+        with nullcontext() if inline else fork_server.for_readers(loaded):  # while Ray starts
+            yield built
 
 
 def _plan_of(loaded: Config, config: ConfigLike) -> Plan:

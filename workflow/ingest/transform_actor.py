@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from workflow import scans
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import packing, partition
@@ -33,6 +34,7 @@ from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
 from workflow.recipes import by_channel
 from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Array, Box, Dropped, Frame, Key
 from workflow.windows import STACKED
 
@@ -46,6 +48,10 @@ class CopiedBoxes:
     frames: list[Frame | Dropped]
     dropped: list[Dropped]
     lost: list[tuple[Key, str]]
+
+    def arrays(self) -> list[Array]:
+        frames = (frame for frame in self.frames if isinstance(frame, Frame))
+        return [array for frame in frames for array in frame.arrays.values()]
 
 
 class TransformActor:
@@ -93,6 +99,9 @@ class TransformActor:
         self._apply_chain = partial(chains.prepare, self._chain)
         if stacks:
             self._apply_chain = partial(chains.stacked, self._chain, borrow=remote)
+        self._borrows = stacks and remote
+        if self._borrows:
+            keep_freed_memory()  # for the converted fields of the next iteration
         self._window_outputs: set[str] = set()  # if the time window is the last stage
         if stacks and not chains.after_window(self._chain):
             self._window_outputs = set(chains.output_shapes(self._chain))
@@ -128,7 +137,8 @@ class TransformActor:
         result = TransformResult(iteration=request.iteration)
         records = chains.records_to_read(self._chain, arrival.offers())
         copied = self._read(arrival, request.boxes, records, result)
-        values = self._make_samples(copied, request, result)
+        with scans.once_for(copied.arrays() if self._borrows else ()):
+            values = self._make_samples(copied, request, result)
         if request.poll_next:
             try:
                 result.next_poll = self.poll()

@@ -15,7 +15,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from workflow.process.signals import STOPS
@@ -28,29 +28,47 @@ from workflow.utils.processes import PYTHON, python_environment
 if TYPE_CHECKING:
     from workflow.config.loader import Config
 
+SERVER_MODULE = "workflow.runtime.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
 READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
+KERNELS = "workflow.kernels"
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
 
 _servers: dict[str, str] = {}  # the malloc settings of each running one, by address
 
 
-@contextmanager
-def for_run(config: Config) -> Iterator[None]:
-    """Run the servers for the actors of a config, if its run will start Ray."""
+def for_learners(config: Config) -> AbstractContextManager[None]:
+    """Return the context of the server for all actors but the readers."""
+    return _for_run(config, modules_for(config), python_environment())
+
+
+def for_readers(config: Config) -> AbstractContextManager[None]:
+    """Return that of the readers. With their malloc cache, a learner's heap would grow tenfold."""
+    return _for_run(config, READERS, reader_environment(python_environment()))
+
+
+def _for_run(
+    config: Config, modules: Sequence[str], environment: dict[str, str]
+) -> AbstractContextManager[None]:
+    """The context is empty unless the run will start Ray."""
     has_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
     several_threads = any(cpus >= 2 for cpus in config.cluster.cpus.values())  # for NumPy
     if config.cluster.address is not None or has_ray or several_threads:
-        yield
-        return
-    usual = DEFAULTS | OWN_RAY | LOCAL_RAY | python_environment() | QUIET | NO_ROUTE_LOOKUP
-    # With the readers' malloc cache, a learner's heap would fragment to ten times its size.
-    with running(modules_for(config), usual), running(READERS, reader_environment(usual)):
-        yield
+        return nullcontext()
+    if _expects_large_fields(config):
+        modules = [*modules, KERNELS]
+    return running(modules, DEFAULTS | OWN_RAY | LOCAL_RAY | environment | QUIET | NO_ROUTE_LOOKUP)
+
+
+def _expects_large_fields(config: Config) -> bool:
+    """Return whether fields come from a simulation that would have to wait while Numba loads."""
+    is_live = config.source.contact is not None and config.source.stream.engine == "sst"
+    uses = (str(stage.get("use")) for stage in config.transforms.chain)
+    return is_live and any(use.startswith("transforms.fields:") for use in uses)
 
 
 def modules_for(config: Config) -> Sequence[str]:
@@ -73,7 +91,7 @@ def running(modules: Sequence[str], environment: Mapping[str, str]) -> Iterator[
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # as in Ray's other processes
         try:
             server = subprocess.Popen(
-                [*PYTHON, "-m", f"{__name__}_main", str(listener.fileno()), *modules],
+                [*PYTHON, "-m", SERVER_MODULE, str(listener.fileno()), *modules],
                 stdin=subprocess.PIPE,  # it dies when this closes
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # an error recurs in the actors, which report it

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Mapping
 
 from workflow.process.parent_death import exit_with_pipe
-from workflow.runtime.ray_agent import peer_of
+from workflow.runtime.ray_agent import AGENT, peer_of
 
 # Libraries read these variables when they are loaded, so a fork cannot have other values.
 READ_ON_IMPORT = (
@@ -47,8 +47,12 @@ def main() -> None:
     _imitate(client, streams, request["environment"])
     exit_with_pipe(line.fileno())
     line.send(b"s")
-    line.detach()  # it stays open until the process has ended
     sys.argv = request["arguments"]
+    if sys.argv[0].endswith(AGENT):  # it would take another parent for the raylet's death
+        os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
+        os.dup2(line.fileno(), 0)
+        sys.path.insert(0, os.path.dirname(sys.argv[0]))
+    line.detach()  # it stays open until the process has ended
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 
 from workflow.errors import BillowError, ClusterLost, MachineLimit
+from workflow.runtime.fork_server import SERVER_MODULE
 from workflow.runtime.ray_folders import has_spilled, spill_problem, warn_of_memory
 from workflow.runtime.store_reserve import StoreReserve
 from workflow.utils.limits import files_advice
@@ -106,7 +107,7 @@ class NodeMonitor:
         self._options = dict(word.partition("=")[::2] for word in raylet.cmdline())
         self._reserve = StoreReserve(raylet.pid)
         self._stat = os.open(stat_path(raylet.pid), os.O_RDONLY)
-        for child in raylet.children():
+        for child in [*raylet.children(), *(_forks() if self._own else ())]:
             command = " ".join(_command(child))
             self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
         parent, session = raylet.parent(), f"--session-name={self._options.get('--session-name')}"
@@ -176,6 +177,12 @@ class NodeMonitor:
             "object store is kept there. Remove other files from it, enlarge it (--shm-size in "
             "Docker), or lower replay.memory_mb."
         )
+
+
+def _forks() -> list[psutil.Process]:
+    """Return the processes that this driver's fork servers run for the raylet."""
+    servers = (child for child in psutil.Process().children() if SERVER_MODULE in _command(child))
+    return [fork for server in servers for fork in server.children()]
 
 
 def _command(process: psutil.Process) -> list[str]:

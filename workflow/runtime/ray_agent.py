@@ -6,7 +6,7 @@ An orphaned agent otherwise tries for a minute to report the raylet's death to a
 too, and a starting worker tries as long to connect. Only the standard library is imported, for a
 quick start.
 
-If there is a fork server, it runs the worker. This process then stands in for it as the raylet's
+If there is a fork server, it runs the program. This process then stands in for it as the raylet's
 child, and each of the two ends with the other.
 """
 
@@ -20,7 +20,7 @@ import sys
 
 SET_PARENT_DEATH_SIGNAL = 1  # prctl option; it persists across exec
 FORK_SERVERS = "BILLOW_FORK_SERVERS"  # JSON: abstract socket addresses by GLIBC_TUNABLES
-WORKER = "default_worker.py"
+WORKER, AGENT = "workers/default_worker.py", "runtime_env/agent/main.py"
 CREDENTIALS = struct.Struct("iII")  # process, user, group
 CONTEXT, LANGUAGE = "--serialized-runtime-env-context=", "--language=PYTHON"
 
@@ -83,6 +83,6 @@ if __name__ == "__main__":
             signal.pause()
         program, added = without_setup(sys.argv[1:])
         variables = {**os.environ, **added}
-        is_worker = os.path.basename(program[1]) == WORKER
-        if not (is_worker and run_forked(program[1:], variables)):
+        script = program[2:] if program[1] == "-u" else program[1:]
+        if not (script[0].endswith((WORKER, AGENT)) and run_forked(script, variables)):
             os.execve(program[0], program, variables)

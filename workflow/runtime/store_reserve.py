@@ -13,7 +13,7 @@ from pathlib import Path
 
 RESERVE_BYTES = 2**28
 TRAILER_BYTES = 2**22  # the allocator marks the end of the file
-GROWTH_BYTES = 2**20  # of the store, from which a scan is worth its time
+GROWTH_BYTES = 2**20  # between two renewals; if such growth ends, it may have met a gap
 SCAN_EVERY = 20  # renewals, in case Ray has left a gap before the pages that it wrote
 
 
@@ -24,6 +24,7 @@ class StoreReserve:
         self._file: Path | None = None
         self._used = self._allocated = 0  # offsets; Ray fills the store from its beginning
         self._renewals = 0
+        self._growing = False
         with suppress(OSError):
             for link in Path(f"/proc/{raylet_pid}/fd").iterdir():
                 with suppress(OSError):
@@ -42,19 +43,19 @@ class StoreReserve:
         return True
 
     def _extend(self, store: int) -> None:
-        # The scan for data visits every page of the reserve, so skip it if the store has not grown.
-        scan_due = self._renewals % SCAN_EVERY == 0 or self._allocated <= self._used
-        self._renewals += 1
         size = os.fstat(store).st_size
-        grown = (
-            self._used < size
-            and os.lseek(store, self._used, os.SEEK_HOLE) > self._used + GROWTH_BYTES
-        )
-        if not (grown or scan_due):
-            return
-        with suppress(OSError):  # no more data; allocated pages count as holes until written
-            while (data := os.lseek(store, self._used, os.SEEK_DATA)) < size - TRAILER_BYTES:
-                self._used = os.lseek(store, data, os.SEEK_HOLE)
+        before = self._used
+        if before < size:  # allocated pages count as holes until they are written
+            self._used = os.lseek(store, before, os.SEEK_HOLE)
+        was_growing = self._growing
+        self._growing = self._used > before + GROWTH_BYTES
+        # The scan beyond a gap visits every page of the reserve.
+        if self._renewals % SCAN_EVERY == 0 or (was_growing and not self._growing):
+            with suppress(OSError):  # no more data
+                while (data := os.lseek(store, self._used, os.SEEK_DATA)) < size - TRAILER_BYTES:
+                    self._used = os.lseek(store, data, os.SEEK_HOLE)
+                    self._growing = True
+        self._renewals += 1
         wanted = min(size, self._used + RESERVE_BYTES)
         start = max(self._allocated, self._used)
         if wanted > start:

@@ -112,9 +112,12 @@ def stacked(
     index = window_index(chain)
     window = chain[index]
     fields = field_arrays(chain)
-    prepared = _apply_stages(chain[:index], frame, fields, seed)
-    if isinstance(prepared, Frame) and supports(window, InspectsFrames):
-        prepared = _guarded(window, prepared, window.inspect)
+    staged = _apply_stages(chain[:index], frame, fields, seed)
+    if isinstance(staged, Dropped):
+        return staged
+    prepared: Frame | Dropped = staged
+    if supports(window, InspectsFrames):
+        prepared = _guarded(window, staged, window.inspect)
     if isinstance(prepared, Dropped):
         return prepared
 
@@ -132,7 +135,8 @@ def stacked(
     def stack(prepared: Frame) -> Frame:
         assert supports(window, StacksFrames)
         for name, array in window.stack(prepared).items():
-            lasts = array.flags.owndata or (borrow and _is_view_of(array, frame))
+            # An earlier stage may reuse its memory for the next box.
+            lasts = not _is_view_of(array, staged) or (borrow and _is_view_of(array, frame))
             arrays[name] = array if lasts else array.copy()
         return replace(prepared, arrays=arrays, member=frame.member)
 
@@ -264,7 +268,6 @@ def _output_defect(stage: Transform, frame: Frame, fields: Collection[str]) -> s
 
 
 def _is_view_of(array: Array, frame: Frame) -> bool:
-    """Return whether an array lies in a reader's memory. A stage may reuse its own."""
     return any(np.may_share_memory(array, read) for read in frame.arrays.values())
 
 
