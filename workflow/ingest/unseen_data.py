@@ -32,6 +32,7 @@ from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Dropped, Frame
+from workflow.utils.commands import billow_command
 
 log = logging.getLogger(__name__)
 
@@ -87,8 +88,8 @@ def layout_of(
         layout: SourceLayout = plugins.load(INFER_LAYOUT, "layout")(path, engine).layout
     except ConfigError as e:
         raise ConfigError(
-            f"{series} needs a layout: {e} Write a config with `billow init --from {series}`, and "
-            "name that in its place."
+            f"{series} needs a layout: {e} Write a config with "
+            f"`{billow_command('init', '--from', str(series))}`, and name that in its place."
         ) from e
     if declared is None:
         return layout

@@ -10,6 +10,7 @@ from workflow.errors import ConfigError
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import PATTERN, resolve_source
 from workflow.streams.sst.contact import Contact, resolve_stream
+from workflow.utils.commands import billow_command
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
@@ -150,7 +151,7 @@ def needs_layout(path: Path | str) -> str:
     """Return the message for arrays that cannot be read without a layout."""
     return (
         f"{path} is not openPMD, so source.layout must declare the meaning of its arrays. "
-        f"`billow init --from {path}` writes a config with one."
+        f"`{billow_command('init', '--from', str(path))}` writes a config with one."
     )
 
 
