@@ -16,6 +16,7 @@ from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.protocols import Model
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
+from learners.runtime.failures import explain_failure
 from learners.state.snapshots import remember_constants
 from workflow.context_arrays import HISTORY, STEP, without_context
 from workflow.errors import ConfigError
@@ -167,9 +168,13 @@ def loss_terms(
     generator: torch.Generator | None = None,
 ) -> Mapping[str, Tensor]:
     """Return a model's loss terms; raise ConfigError unless they are scalars with a "total"."""
-    if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
-        return _terms_with_context(model, network, arrays, generator)
-    return checked_terms(model.losses(network, arrays, generator))
+    try:
+        if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
+            return _terms_with_context(model, network, arrays, generator)
+        return checked_terms(model.losses(network, arrays, generator))
+    except Exception as e:
+        explain_failure(e, model, network, arrays)
+        raise
 
 
 def _terms_with_context(

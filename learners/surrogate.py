@@ -70,6 +70,7 @@ from workflow.state.source_facts import source_facts
 from workflow.stored import is_intact
 from workflow.transform_abilities import DescribesUnits, supports
 from workflow.types import Array
+from workflow.utils.commands import billow_command
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.windows.rollout import latest_frame, masked_like
@@ -605,10 +606,18 @@ def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
 
 def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
     """Return the arrays, the header and, of an ONNX file, the whole content."""
+    if path.is_dir():
+        command = billow_command("export", path, "--out", "model.safetensors")
+        raise CheckpointError(f"{path} is a folder. Load the file that this writes: {command}")
     graph = None
     try:
         with path.open("rb") as raw:
             start = raw.read(9)
+        if start.startswith(b"PK\x03\x04"):
+            raise CheckpointError(
+                f"{path} cannot be read as a `billow export` file: it seems to be from torch.save. "
+                "To train from its weights, name it in learners.model.init_from."
+            )
         if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
             require_onnx()
             graph = path.read_bytes()

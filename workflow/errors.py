@@ -25,6 +25,17 @@ translated in the module that wraps the engine.
 from pathlib import Path
 
 MISPLACED = "it was given an excluded GPU"  # the message of a NodeLost that is no failure
+CONTEXT = "Note: "  # begins the notes of `add_context`
+
+
+def add_context(error: BaseException, text: str) -> None:
+    """Attach what a user needs to understand an error. It is shown in place of the traceback."""
+    error.add_note(CONTEXT + text)
+
+
+def context_of(error: BaseException) -> list[str]:
+    """Return the notes that `add_context` attached to an error."""
+    return [note for note in getattr(error, "__notes__", ()) if note.startswith(CONTEXT)]
 
 
 def sanitise_text(text: object) -> str:

@@ -29,7 +29,8 @@ from typing import Any
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
 from workflow.compat.keywords import current_keywords
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, add_context
+from workflow.habits import form_hint, habit_hint
 
 PLAIN = {  # clearer messages for some of pydantic's error types
     "float_parsing": "must be a plain number, without a unit",
@@ -71,6 +72,12 @@ def explain(error: Mapping[str, Any]) -> str:
     if error["type"] == "value_error":
         return f"{error['msg'].removeprefix('Value error, ').rstrip('.')}."
     message = PLAIN.get(error["type"], error["msg"].replace("Input should", "must"))
+    given = error["input"]
+    lacks_brackets = isinstance(given, str) and (given[:1].isalpha() or "," in given)
+    if error["type"] in ("tuple_type", "list_type") and lacks_brackets:
+        message = f"must be a list, such as [{shorten(given.strip('()'), 60)}]"
+    if isinstance(given, str) and given == "None":
+        message += "; YAML writes None as null"
     return f"{message} (got {show(error['input'])})."
 
 
@@ -189,6 +196,14 @@ def suggest_name(name: str, known: typing.Iterable[str]) -> str:
     return f" Known: {', '.join(known)}." if known else ""
 
 
+def _suggest_key(name: str, known: typing.Iterable[str], where: str) -> str:
+    """Return a hint for a key that a plug-in lacks, which may belong elsewhere in the config."""
+    similar, habit = suggest_name(name, known), habit_hint(name)
+    if not habit or f"{where}.{name}" in habit:  # it is in its usual place
+        return similar
+    return similar + habit if similar.endswith("?") else habit
+
+
 Guard = Callable[[str, Callable[[], Any]], Any]
 _guard: ContextVar[Guard | None] = ContextVar("guard", default=None)
 
@@ -216,7 +231,7 @@ def load(path: str, where: str) -> Any:
 def _import(path: str, where: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute or len(path) > 255:
-        hint = _suggest_builtin(shorten(path))
+        hint = _suggest_builtin(shorten(path)) or form_hint(where)
         raise ConfigError(f"{where}: {show(path)} must have the form 'package.module:Name'.{hint}")
     if (here := os.getcwd()) not in sys.path:
         sys.path.append(here)
@@ -295,7 +310,9 @@ def _suggest_builtin(name: str) -> str:
 def build(spec: Mapping[str, Any], where: str) -> Any:
     """Build the plug-in `{use: package.module:Name, field: value, ...}`, or raise ConfigError."""
     if "use" not in spec:
-        raise ConfigError(f"{where}: the key 'use: package.module:Name' is missing.")
+        raise ConfigError(
+            f"{where}: the key 'use: package.module:Name' is missing.{form_hint(where)}"
+        )
     path = spec["use"]
     if not isinstance(path, str):
         raise ConfigError(f"{where}.use: {show(path)} must have the form 'package.module:Name'.")
@@ -319,6 +336,7 @@ class Call:
     use: str
     target: Any = dataclasses.field(repr=False)
     arguments: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    where: str = dataclasses.field(default="", repr=False, compare=False)  # its config key
 
     @classmethod
     def of(cls, value: Any, where: str) -> Call:
@@ -337,13 +355,29 @@ class Call:
         if known is not None and all(p.kind != p.VAR_KEYWORD for p in known.values()):
             for key in given:
                 if key not in known:
-                    raise ConfigError(
-                        f"{where}.{key}: '{use}' has no such argument.{suggest_name(key, known)}"
-                    )
-        return cls(use, target, {k: _deferred(v, f"{where}.{k}") for k, v in given.items()})
+                    hint = _suggest_key(key, known, where)
+                    raise ConfigError(f"{where}.{key}: '{use}' has no such argument.{hint}")
+        for key, parameter in (known or {}).items():
+            if key in given:
+                given[key] = _argument(parameter, given[key], f"{where}.{key}")
+        return cls(use, target, {k: _deferred(v, f"{where}.{k}") for k, v in given.items()}, where)
 
     def __call__(self, *first: Any, **overrides: Any) -> Any:
-        return self.target(*first, **self._keywords(overrides))
+        try:
+            return self.target(*first, **self._keywords(overrides))
+        except (TypeError, ValueError) as e:
+            self.note_arguments(e)
+            raise
+
+    def note_arguments(self, error: Exception) -> None:
+        """Add the config keys and values of the arguments to an error that they may have caused."""
+        given = [
+            f"{self.where}.{key} is {'the text ' * isinstance(value, str)}{show(value)}"
+            for key, value in self.arguments.items()
+            if not isinstance(value, Call)
+        ]
+        if given and self.where:
+            add_context(error, f"Check the arguments of '{self.use}': {', '.join(given)}.")
 
     def resolve(self) -> Any:
         """Return an instance of a class, or a function with its arguments bound."""
@@ -373,6 +407,31 @@ def parameters_of(target: Any) -> Mapping[str, inspect.Parameter] | None:
         return inspect.signature(target).parameters
     except (TypeError, ValueError):
         return None
+
+
+def _argument(parameter: inspect.Parameter, value: Any, where: str) -> Any:
+    """Convert or refuse text, and a float for an integer, where a signature asks for numbers.
+
+    Annotations are compared by name, as they may be text that cannot be evaluated. Other values
+    pass unchecked, because Python does not enforce annotations.
+    """
+    annotation = inspect.formatannotation(parameter.annotation)
+    names = set(re.findall(r"\w+\b(?!\.)", annotation.lower()))
+    names -= {"optional", "union", "none", "nonetype", "tensor"}
+    if names == {"int"} and isinstance(value, float) and value.is_integer():
+        return int(value)
+    if not isinstance(value, str) or value in ("same", "valid"):  # paddings, often typed as int
+        return value
+    if parameter.annotation is parameter.empty and type(parameter.default) in (int, float):
+        return parse_number(value)
+    lists = names & {"tuple", "list", "sequence"}
+    scalars = names - lists
+    if not scalars or not scalars <= {"int", "float", "bool"}:
+        return value
+    if lists and "," not in value:  # such as a kernel size
+        return parse_number(value)
+    kind = float if "float" in scalars else int if "int" in scalars else bool
+    return _field(list if lists else kind, value, where, parameter.default)
 
 
 def _deferred(value: Any, where: str) -> Any:
@@ -437,9 +496,8 @@ def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
     known = {f.name: f for f in dataclasses.fields(factory) if f.init}
     for key in values:
         if key not in known:
-            raise ConfigError(
-                f"{where}.{key}: {factory.__name__} has no such field.{suggest_name(key, known)}"
-            )
+            hint = _suggest_key(key, known, where)
+            raise ConfigError(f"{where}.{key}: {factory.__name__} has no such field.{hint}")
     missing = [
         name
         for name, f in known.items()
@@ -475,7 +533,7 @@ def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
     except ValidationError as e:
         first = e.errors()[0]
         keys = [str(part) for part in first["loc"] if "[" not in str(part)]  # skip union labels
-        raise ConfigError(f"{'.'.join([where, *keys])}: {explain(first)}") from e
+        raise ConfigError(f"{'.'.join([where, *keys])}: {explain(first)}{form_hint(where)}") from e
     except (TypeError, PydanticUserError) as e:  # pydantic has no schema, as for a protocol
         raise ConfigError(
             f"{where}: must be a plug-in with a 'use' key (got {show(value)})."

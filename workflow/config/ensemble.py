@@ -6,6 +6,7 @@ import math
 import os
 import shlex
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -30,6 +31,7 @@ from workflow.config.section import (
 )
 from workflow.plugins import (
     MAX_SIZE,
+    parse_number,
     show,
 )
 
@@ -85,7 +87,43 @@ def _check_axis(given: Any) -> Any:
         return ParameterRange.model_validate(given)
     if not isinstance(given, list | tuple) or not given:
         raise ValueError("must be a list of values, or a range such as {min: 0.1, max: 1}")
+    _check_quoted(given, "value")
     return [_parameter_value(value) for value in given]
+
+
+def _check_quoted(values: Sequence[Any], what: str) -> None:
+    """Refuse a number in quotes, or with a decimal comma, among a parameter's numbers."""
+    if all(isinstance(value, str) for value in values):
+        return
+    for index, value in enumerate(values):
+        number = parse_number(value.replace(",", ".")) if isinstance(value, str) else ""
+        if not isinstance(number, str) and math.isfinite(number):
+            raise ValueError(
+                f"{what} {index} is the text {show(value)}, but others are numbers. Write "
+                f"{number}, without quotes"
+            )
+
+
+def _check_members(given: Any) -> Any:
+    """Name the member that has a mistake, which the errors of a union would not."""
+    if isinstance(given, str):
+        raise ValueError(
+            f"must be a number, or a list such as [{{a: 1}}, {{a: 2}}] (got {show(given)}). "
+            "Members cannot be read from a file"
+        )
+    if not (isinstance(given, list) and given and all(isinstance(m, dict) for m in given)):
+        return given
+    for index, member in enumerate(given):
+        if any(value is None and str(name)[:1].isdigit() for name, value in member.items()):
+            raise ValueError(f"member {index} has a decimal comma. Write a point, as in 0.25")
+        if member.keys() != given[0].keys():
+            raise ValueError(
+                f"all members must set the same parameters, but member {index} has "
+                f"{show([*member])} and member 0 has {show([*given[0]])}"
+            )
+    for name in given[0]:
+        _check_quoted([member[name] for member in given], f"'{name}' of member")
+    return given
 
 
 def _check_design(given: Any) -> Any:
@@ -106,9 +144,9 @@ class EnsembleConfig(ConfigSection):
     parameters: dict[Name, Annotated[ParameterRange | list[Any], BeforeValidator(_check_axis)]] = (
         Field({}, description="By name: a list of values, or a range such as `{min: 0.1, max: 1}`.")
     )
-    members: Count | list[dict[Name, ParameterValue]] | None = Field(
-        None, description="Number of members to sample, or the parameters of each member."
-    )
+    members: Annotated[
+        Count | list[dict[Name, ParameterValue]] | None, BeforeValidator(_check_members)
+    ] = Field(None, description="Number of members to sample, or the parameters of each member.")
     design: Annotated[str | PlugIn | None, BeforeValidator(_check_design)] = Field(
         None,
         description="`grid`, `list`, `sobol`, `latin`, `adaptive`, or a "
@@ -164,8 +202,8 @@ class EnsembleConfig(ConfigSection):
         if isinstance(members, list):
             if self.parameters or design not in (None, "list"):
                 raise ValueError("a list of 'members' takes neither 'parameters' nor 'design'")
-            if len({frozenset(member) for member in members}) != 1:
-                raise ValueError("'members' must list members that set the same parameters")
+            if not members:
+                raise ValueError("'members' must list at least one member")
         elif design == "list":
             raise ValueError("design 'list' needs 'members' such as [{a: 1}, {a: 2}]")
         elif design is not None and (design == "grid") != (members is None):

@@ -28,6 +28,10 @@ def example_text(name: str) -> str:
     if name not in known:
         raise ConfigError(f"There is no example '{name}'. Choose from: {', '.join(known)}.")
     text = (EXAMPLES_FOLDER / f"{name}.yaml").read_text(encoding="utf-8")
+    for other in sorted(set(re.findall(r"configs/([\w-]+)\.yaml", text))):  # in its commands
+        text = text.replace(f"configs/{other}.yaml", f"{other}.yaml")
+        save = f"#   billow init --example {other} > {other}.yaml\n"
+        text = text.replace("#   billow ", f"{save}#   billow ", 1)
     return re.sub(
         r"(?<=path: )data/[\w.-]+",
         lambda found: json.dumps(str(EXAMPLES_FOLDER / found[0]), ensure_ascii=False),

@@ -11,12 +11,14 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, model_validator
 
 from workflow.compat import canonical_specs, other_spellings
 from workflow.config.aliases import Spellings
+from workflow.config.examples import example_names
+from workflow.config.key_hints import key_hint
 from workflow.config.paths import path_fields, resolve_path
 from workflow.config.schema import (
     ClusterConfig,
@@ -40,7 +42,9 @@ from workflow.config.yaml import (
     read_text,
 )
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SECONDS, explain, shorten, show, suggest_name
+from workflow.habits import form_hint
+from workflow.plugins import MAX_SECONDS, explain, shorten, show
+from workflow.utils.commands import billow_command
 
 MAX_PROBLEMS = 10  # listed in one error message
 _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations
@@ -191,6 +195,9 @@ def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     """Load a YAML file and apply `key=value` overrides; see `load_config`."""
     if not os.path.exists(path):
         path = Path(os.path.expanduser(os.path.expandvars(path)))
+    if not os.path.exists(path) and path.stem in example_names():
+        command = f"{billow_command('init', '--example', path.stem)} > {path.stem}.yaml"
+        raise ConfigError(f"{path} does not exist. To get the example of that name: {command}")
     values, lines = parse(read_text(path), str(path))
     draft = _Draft(values, str(path), lines)
     if path.name == "config.yaml" and path.with_name("manifest.json").exists():  # a run folder
@@ -277,9 +284,10 @@ class _Draft:
     def _problem(self, error: Any) -> str:
         key = _key(error)
         if error["type"] == "extra_forbidden":
-            hint = suggest_name(error["loc"][-1], _known(error["loc"][:-1]))
+            hint = key_hint(Config, error["loc"], value=error["input"])
             return self._located(key, f"unknown key.{hint}")
-        return self._located(key, self._spellings.reword(shorten(explain(error), 400), key))
+        message = self._spellings.reword(shorten(explain(error), 400), key)
+        return self._located(key, message + form_hint(key))
 
     def _located(self, key: str, message: str) -> str:
         if not key:
@@ -311,23 +319,6 @@ def _relevant(errors: Sequence[Any]) -> list[Any]:
             chosen[key] = error
     parents = {key.rpartition(".")[0] for key in chosen if key}
     return [error for key, error in chosen.items() if key not in parents]
-
-
-def section_in(annotation: Any) -> type[ConfigSection] | None:
-    """Return the section class in a field's type, such as Fault in list[Fault]."""
-    candidates = [annotation, *get_args(annotation)]
-    return next(
-        (c for c in candidates if isinstance(c, type) and issubclass(c, ConfigSection)), None
-    )
-
-
-def _known(location: Sequence[Any]) -> list[str]:
-    """Return the keys of the section at an error location."""
-    model: type[ConfigSection] = Config
-    for part in location:
-        if part in model.model_fields:  # otherwise a list index or a name that the user chose
-            model = section_in(model.model_fields[part].annotation) or ConfigSection
-    return [*model.model_fields]
 
 
 def apply_override(

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, get_origin
 
 from workflow.config.aliases import join, old_key
-from workflow.config.loader import MAX_PROBLEMS, Config, section_in
+from workflow.config.key_hints import section_in
+from workflow.config.loader import MAX_PROBLEMS, Config
 from workflow.config.paths import PATH_WORDS
 from workflow.config.section import MAX_NAME_BYTES, ConfigSection
 from workflow.config.yaml import MAX_DEPTH, MAX_FILE_BYTES, MAX_KEY_LENGTH, MAX_VALUES, TEXT_KEYS
@@ -24,9 +25,22 @@ _INTRODUCTION = f"""\
 
 # Config reference
 
-A config is a YAML file that describes one run. `billow init` prints a commented example,
-`billow check my.yaml` validates a file without starting anything, and `billow schema` prints a
-JSON schema for editors. In Python, `load_config` also accepts a dict with the same keys.
+A config is a YAML file that describes one run. It needs a `source` of data, the `transforms` that
+make samples of it, and the `learners` with their model and optimizer. All other keys have defaults.
+
+```sh
+billow init > my.yaml                    # write a starter config
+billow check my.yaml                     # validate it without starting anything
+billow run my.yaml replay.batch_size=16  # run it, with one key changed
+```
+
+This page lists the [keys](#keys) of the sections. A mapping with the key `use` names a plug-in,
+whose other keys are in the [plug-in reference](plugins.md). If you put a key in the wrong section,
+or use a [PyTorch name](coming-from-pytorch.md) such as `epochs`, the error names the right key.
+`billow schema` prints a JSON schema for editors, and `load_config` also accepts a Python dict.
+
+Each run saves its config, with all defaults filled in, as `config.yaml` in its folder. That file
+uses the keys of this page, so you can copy it for the next experiment.
 
 ## Syntax
 
@@ -70,7 +84,8 @@ last word is one of {", ".join(f"`{word}`" for word in PATH_WORDS)}
    whose parent folder exists only beside the config file.
 
 Other plug-in fields of type `pathlib.Path` get step 1 only. A run folder's `config.yaml` contains
-the resolved paths. They are not expanded again, so the run can be resumed from any folder.
+the resolved paths. They are not expanded again, so the run can be resumed from another folder. Your
+own modules must then be installed or on `PYTHONPATH`.
 
 ## Size limits
 

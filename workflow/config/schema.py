@@ -68,7 +68,9 @@ class TransformsConfig(ConfigSection):
         "default.",
     )
     normaliser: PlugIn | None = Field(
-        None, description="Normaliser plug-in that scales samples for training."
+        None,
+        description="Normaliser plug-in that scales samples for training. With field "
+        "transforms, the default is a `ChannelNormaliser`, and `null` keeps the raw values.",
     )
     prefetch: Count = Field(
         4, description="Number of transformed iterations that may wait for the replay buffer."
@@ -100,7 +102,9 @@ class ValidationConfig(ConfigSection):
         "configs, as for `billow evaluate --on`. Nothing is then held out.",
     )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
-        6, description="One in this many iterations is used for validation."
+        6,
+        description="One in this many iterations is used for validation. `NextStep` "
+        "multiplies the default by `history + unroll - 1`.",
     )
     windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
         16, description="Maximum number of validation iterations kept, spread evenly over the run."

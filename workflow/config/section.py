@@ -39,6 +39,10 @@ def _as_text(value: Any) -> Any:
     return json.dumps(value) if isinstance(value, int | float) else value
 
 
+def _lower_case(value: Any) -> Any:
+    return value.lower() if isinstance(value, str) else value
+
+
 def _check_name(name: str) -> str:
     """Accept a name in any script that is safe as part of a file name."""
     if not name or not all(c in "_.-" or unicodedata.category(c)[0] in "LMN" for c in name):
@@ -59,7 +63,9 @@ StepsOrZero = Annotated[int, Field(ge=0, le=MAX_STEPS)]
 Seconds = Annotated[float, Field(gt=0, le=MAX_SECONDS)]
 Rate = Annotated[float, Field(gt=0, le=MAX_SIZE)]
 Devices = Annotated[float, Field(ge=0, le=MAX_REPEATS)]
-Engine = Literal["sst", "bp5", "zarr", "hdf5", "json", "netcdf", "npy"]
+Engine = Annotated[
+    Literal["sst", "bp5", "zarr", "hdf5", "json", "netcdf", "npy"], BeforeValidator(_lower_case)
+]
 Text = Annotated[str, BeforeValidator(_as_text)]
 Name = Annotated[Text, AfterValidator(_check_name)]
 Location = Annotated[str, Field(min_length=1)]

@@ -11,6 +11,7 @@ import dataclasses
 import datetime
 import enum
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,8 @@ TEXT_KEYS = ("name", "species", "contact", "path")  # their values are never num
 _TAG = "tag:yaml.org,2002:"
 _TOO_DEEP = f"values are nested more than {MAX_DEPTH} levels deep, or contain themselves."
 _TOO_MANY = f"the config has more than {MAX_VALUES:,} values, counting each use of a YAML alias."
+# In the indentation, or beside the colon of a key. Values and comments may contain one.
+_ODD_SPACE = re.compile(r"^[ -]*(\w+(?=.:)|\w+:)?[\xa0\u2007\u202f]", re.MULTILINE)
 _TOO_LARGE = f"the config is larger than the limit of {MAX_FILE_BYTES // 2**20} MiB."
 
 
@@ -185,6 +188,9 @@ def load_yaml(text: str, source: str, *, key: str = "") -> tuple[Any, dict[str, 
 
     if len(text) > MAX_FILE_BYTES:
         raise ConfigError(f"{source}: {_TOO_LARGE}")
+    if odd := _ODD_SPACE.search(text):
+        line = text.count("\n", 0, odd.end()) + 1
+        raise error(line, "contains a no-break space, as copied text can; use ordinary spaces.")
     try:
         # PyYAML rejects trailing tabs, which are valid YAML and invisible in an editor.
         loader = _Loader("\n".join(line.rstrip(" \t\r") for line in text.split("\n")))

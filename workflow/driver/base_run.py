@@ -53,7 +53,7 @@ from workflow.training.validation.validator import Validator
 from workflow.types import StreamState
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
-from workflow.utils.tracebacks import describe_error, user_lines
+from workflow.utils.tracebacks import describe_error, is_explained, user_lines
 from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
@@ -172,7 +172,7 @@ class BaseRun(ABC):
             log.error("%s", self.reason, extra=UNLISTED)
         except Exception as e:  # from a plug-in, or a bug in Billow
             self._note_error(e, describe_error(e))
-            log.error("%s", self.reason, exc_info=not user_lines(e), extra=UNLISTED)
+            log.error("%s", self.reason, exc_info=not is_explained(e), extra=UNLISTED)
         except BaseException as e:  # record it in the summary, then propagate
             self._set_outcome("failed", repr(e))
             raise
@@ -408,10 +408,11 @@ class BaseRun(ABC):
             reasons = self.ledger.balance().reasons
             worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
             raise DataError(
-                f"limits.max_dropped: {unusable} of {received} boxes were dropped, above the "
-                f"limit of {limit:.0%}. Most common reason: {worst}. The stream contains "
-                f"{', '.join(self.ingest.in_flight.records)}. Fix the stream or the transforms."
+                f"{unusable} of {received} boxes were dropped, most by "
+                f"{worst.removeprefix('dropped: ')}. The stream contains "
+                f"{', '.join(self.ingest.in_flight.records)}.\nFix the stream or transforms.chain."
                 + (STATIC_HINT if "missing:" in worst else "")
+                + f"\nlimits.max_dropped allows {limit:.0%}."
             )
 
     def _local_actors(self) -> list[ActorHandle]:

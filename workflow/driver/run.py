@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,8 @@ from workflow.runtime.faults import FaultInjector
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
+
+log = logging.getLogger(__name__)
 
 
 class Run(BaseRun):
@@ -73,6 +76,8 @@ class Run(BaseRun):
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self._telemetry: Telemetry | None = None
         self.refused = False
+        if inline and self.config.faults:
+            log.warning("faults: an inline run has no processes to signal. Run without --inline.")
 
     def advanced(self) -> bool:
         """Return whether a resumed run has trained beyond its checkpoint."""

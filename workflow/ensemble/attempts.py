@@ -167,7 +167,7 @@ class ProcessAttempt:
 
     def last_line(self) -> str:
         with suppress(OSError, IndexError), self._log.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - 300))
+            file.seek(max(0, file.seek(0, os.SEEK_END) - 2000))
             return sanitise_text(file.read().decode(errors="replace").strip().splitlines()[-1])
         return ""
 

@@ -14,6 +14,7 @@ from workflow import streams
 from workflow.streams.generator import build_producer
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT
 from workflow.types import Hosting
+from workflow.utils.tracebacks import print_fatal_error
 from workflow.utils.warning_spool import send_warnings
 
 
@@ -33,4 +34,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    sys.excepthook = lambda kind, error, trace: print_fatal_error(error)
     main()

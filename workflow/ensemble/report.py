@@ -10,6 +10,7 @@ from typing import Any
 from workflow.config.loader import Config
 from workflow.ensemble.history import read_history
 from workflow.state.ledger import BoxOutcome, Ledger
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,12 @@ def ensemble_summary(config: Config, folder: Path, ledger: Ledger) -> dict[str, 
     ]
     if failed := [member for member in history.members if member.state == "failed"]:
         indices = ", ".join(str(member.spec.index) for member in failed)
-        log.warning("Members that failed every attempt: %s. Last: %s", indices, failed[-1].why)
+        log.warning(
+            "Members that failed every attempt: %s. Last: %s",
+            indices,
+            failed[-1].why,
+            extra=UNLISTED,
+        )
     return {
         "ensemble": {
             "total": config.source.ensemble.size,

@@ -24,6 +24,7 @@ from workflow.windows.steps import single_step
 CONTENTS = "learners.surrogate:contents"
 PLAIN = "learners.surrogate:export"
 EXPORTER = "learners.deploy.exporter:Exporter"
+PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
 FORMATS = ("safetensors", "onnx")
 
 
@@ -67,6 +68,12 @@ class ExportOptions:
 
     def for_file(self, out: Path) -> ExportOptions:
         """Return the options with their format set; raise ConfigError if `out` contradicts it."""
+        if out.suffix.lower() in PICKLES:
+            raise ConfigError(
+                f"--out {out}: Billow writes safetensors or ONNX, which torch.load cannot read. "
+                f"Name the file {out.with_suffix('.safetensors')}. billow.load_model(FILE).network "
+                "is then the torch.nn.Module, with its state_dict()."
+            )
         named = next((name for name in FORMATS if out.suffix.lower() == f".{name}"), None)
         chosen = self.format or named or ("onnx" if self.quantize or self.method else FORMATS[0])
         if named not in (None, chosen):

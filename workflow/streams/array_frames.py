@@ -19,6 +19,7 @@ from workflow.types import CHARGE, LENGTH, MASS, MOMENTUM, Array, Box, Frame, Gr
 
 log = logging.getLogger(__name__)
 
+MOST_CHANNELS = 8  # a longer first axis is taken for one of the grid without a warning
 PARTICLE_UNITS = {
     "position": Unit(si=1.0, dimension=LENGTH),
     "positionOffset": Unit(si=1.0, dimension=LENGTH),
@@ -69,6 +70,8 @@ class FrameBuilder:
         records = _particles(particles)
         if not meshes and not records:
             raise DataError(f"Step {step} has neither fields nor particles.")
+        if after is None and meshes and not self._spacing.ndim:
+            _warn_of_channels(meshes)
         series, box = self._describe(meshes, records, first=after is None)
         return series, Frame(
             stream="",
@@ -182,6 +185,18 @@ def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
             "of components, and one spacing per axis."
         )
     return meshes
+
+
+def _warn_of_channels(meshes: Mapping[str, Array]) -> None:
+    """Warn if the grid's first axis is so short that it may be meant as channels."""
+    name, array = next(iter(meshes.items()))
+    is_short = array.ndim > 1 and len(array) <= min(MOST_CHANNELS, min(array.shape[1:]) // 2)
+    if is_short and not any("/" in other for other in meshes):
+        log.warning(
+            "Field '%s' of shape %s is taken as one channel on a %d-D grid. If its first axis "
+            "holds channels, give it as tuple(%s). Otherwise give one spacing per axis.",
+            *(name, array.shape, array.ndim, name),
+        )
 
 
 def _particles(particles: Any) -> dict[str, Array]:

@@ -114,6 +114,9 @@ class GeneratorProducer:
                         "name, as in `yield {'u': u}`."
                     )
                 yield dict(output)
+        except TypeError as e:
+            self._function.note_arguments(e)
+            raise
         finally:
             if inspect.isgenerator(outputs):
                 outputs.close()

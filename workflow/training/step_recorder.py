@@ -87,6 +87,7 @@ class StepRecorder(StepCounters):
         if self._skipped_in_row > self._max_skipped:
             error = NonFiniteLoss if non_finite else QuorumError
             raise error(
+                f"{why}.\n{advice}\n"
                 f"reducer.max_skipped: {self._skipped_in_row} consecutive training steps produced "
-                f"no update (the limit is {self._max_skipped}). Last reason: {why}. {advice}"
+                f"no update (the limit is {self._max_skipped})."
             )

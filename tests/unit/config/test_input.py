@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import yaml
 
+from tests.unit.config.long_config import TEMPLATE
 from workflow.config import reference
 from workflow.config.loader import Config, load_config
-from workflow.config.template import TEMPLATE
 from workflow.driver.folder import describe_run
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError

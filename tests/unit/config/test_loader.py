@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from benchmarks.streaming import stream_case
+from tests.unit.config.long_config import TEMPLATE
 from workflow.config.loader import Config, read_config, validate
-from workflow.config.template import TEMPLATE
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.runtime.ray_executor import required_gpus

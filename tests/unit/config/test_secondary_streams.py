@@ -5,9 +5,9 @@ import os
 import pytest
 import yaml
 
+from tests.unit.config.long_config import TEMPLATE
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
-from workflow.config.template import TEMPLATE
 from workflow.driver.checks.peak import estimate
 from workflow.driver.planning.plan import plan
 from workflow.driver.planning.source_schema import secondary_engine

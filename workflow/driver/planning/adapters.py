@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +21,19 @@ from workflow.transform_abilities import AdaptsToRanges, supports
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"
 CONTEXT = "transforms.context:AddContext"
+
+
+def refuse_bare_network(spec: PlugIn) -> None:
+    """Raise ConfigError if `learners.model` names a module or a function instead of a model."""
+    target = _target(spec, "learners.model")
+    is_network = inspect.isfunction(target) or hasattr(target, "forward")
+    if is_network and not hasattr(target, "needs"):
+        network = ", ".join(f"{key}: {json.dumps(value)}" for key, value in spec.items())
+        raise ConfigError(
+            f"learners.model: '{spec['use']}' is a network, but a model also has a loss. Give it "
+            "to Supervised as learners.model.network:\n"
+            f'  model: {{use: "learners.supervised:Supervised", network: {{{network}}}}}'
+        )
 
 
 def build_optimizer(config: LearnersConfig) -> Any:
@@ -74,6 +88,7 @@ def build_chain(
     By default, a function at the start reads all records, and the last function produces the model
     inputs that no other stage does.
     """
+    refuse_bare_network(config.learners.model)
     specs = {f"transforms.chain.{i}": spec for i, spec in enumerate(config.transforms.chain)}
     functions = [key for key, spec in specs.items() if inspect.isfunction(_target(spec, key))]
     chain = {}

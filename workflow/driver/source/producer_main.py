@@ -24,7 +24,6 @@ from workflow import streams
 from workflow.config.loader import Config, read_config
 from workflow.ensemble.history import write_published
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
-from workflow.errors import BillowError
 from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import WARNINGS
 from workflow.protocols import StreamWriter
@@ -34,9 +33,8 @@ from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
 from workflow.transform_abilities import supports
 from workflow.types import Hosting
-from workflow.utils.warning_spool import UNLISTED, send_warnings
-
-log = logging.getLogger(__name__)
+from workflow.utils.tracebacks import print_fatal_error
+from workflow.utils.warning_spool import send_warnings
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -60,10 +58,8 @@ def main(argv: Sequence[str] | None = None) -> None:
             options.folder / "journal" / f"producer-{options.epoch}.jsonl", source="producer"
         ) as journal:
             code = _produce(options, journal)
-    except BillowError as e:
-        log.error("%s: %s", type(e).__name__, e, extra=UNLISTED)
-    except Exception:  # a plug-in may raise anything: log the traceback and fail
-        log.exception("the producer failed", extra=UNLISTED)
+    except Exception as e:  # a plug-in may raise anything
+        print_fatal_error(e)
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
