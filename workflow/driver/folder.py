@@ -30,7 +30,9 @@ from typing import Any
 from workflow.config.loader import dump_config
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
+from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import encode
+from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
 
 PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
@@ -45,11 +47,21 @@ def make_run_folder(out: Path | None, name: str) -> Path:
         if folder.exists() and any(folder.iterdir()):
             raise ConfigError(
                 f"--out {folder}: the folder already contains files. Choose an empty or new folder."
+                + _how_to_continue(folder)
             )
         (folder / "journal").mkdir(parents=True, exist_ok=True)
     except OSError as e:
         raise ConfigError(f"--out {folder}: cannot make the run folder: {e}.") from e
     return folder.resolve()
+
+
+def _how_to_continue(folder: Path) -> str:
+    if list_checkpoints(folder):
+        command = billow_command("run", "--resume", folder)
+        return f" To go on with the run in it, add --continue, or use: {command}"
+    if (folder / "manifest.json").exists():
+        return " Its run has no checkpoint to --resume from; add --continue to start it again."
+    return ""
 
 
 def _claim(folder: Path) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -30,6 +31,8 @@ from workflow.runtime import fork_server
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
+
+log = logging.getLogger(__name__)
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
@@ -66,6 +69,8 @@ def resume(
     folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
 ) -> RunData:
     """Continue a stopped or killed run from its newest checkpoint.
+
+    A run that has ended is returned as it is, unless the overrides give it more to do.
 
     Args:
         folder: A run folder, or one of its checkpoints.
@@ -120,6 +125,7 @@ def launch(
     inline: bool,
     saved: LoadedCheckpoint | None = None,
     observer: Observer = lambda folder: nullcontext(lambda: None),
+    announce: Callable[[str], None] = log.warning,
 ) -> tuple[Path, dict[str, Any]]:
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
     known = set(list_checkpoints(saved.home)) if saved else set()
@@ -130,6 +136,10 @@ def launch(
             folder = make_run_folder(place, built.config.name)
         else:
             check_compatible(built, saved)
+            if summary := continuation.ended_summary(built, saved):
+                announce(continuation.ENDED)
+                if place is None:
+                    return saved.home, summary
             folder = saved.home if place is None else prepare_folder(saved, place)
         with run_lock(folder) as driver_dead:
             before = None

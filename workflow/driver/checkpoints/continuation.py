@@ -1,4 +1,4 @@
-"""Decide how `billow run --continue` proceeds in a run folder: start, resume or do nothing."""
+"""Decide how `--continue` or `--resume` proceeds in a run folder: start, resume or do nothing."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ from workflow.state.journal import run_file
 from workflow.state.liveness import confirmed_status, read_summary
 
 JOB = "job"  # the subfolder that `billow submit` writes
+ENDED = (
+    "This run has already finished: it has trained on all of its source's data. To train on from "
+    "replay, raise limits.steps_after_end."
+)
 OUTPUTS = (
     "journal/*.jsonl", "checkpoints", "loggers", "logs", "members", "page.state*", "recording",
     "replay", "snapshots", "stream", "summary.json", "telemetry", "tensorboard",
@@ -48,6 +52,25 @@ def finished_summary(folder: Path, config: Config) -> dict[str, Any] | None:
         for each in (load_config(folder / "config.yaml"), config)
     )
     return {**summary, "signal": None} if before == now else None
+
+
+def ended_summary(plan: Plan, saved: resume.LoadedCheckpoint) -> dict[str, Any] | None:
+    """Return the summary of a run that has ended, if resuming it with this plan adds nothing."""
+    summary = read_summary(saved.home)
+    if summary is None or summary.get("status") != "ended":
+        return None
+    if saved.facts["step"] != summary.get("training_steps"):
+        return None
+    before, now = load_config(saved.home / "config.yaml"), plan.config
+    if now.limits.steps_after_end > before.limits.steps_after_end:
+        return None
+    sections = {"source", "replay", "validation", "callbacks"}
+    if before.model_dump(include=sections) != now.model_dump(include=sections):
+        return None
+    may_have_grown = now.source.follow or plan.iterations != summary.get("iterations")
+    if now.source.contact is not None and may_have_grown:
+        return None
+    return {**summary, "signal": None}
 
 
 def prepare(folder: Path, plan: Plan, *, driver_dead: bool) -> resume.LoadedCheckpoint | None:

@@ -57,6 +57,7 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.types import Array, Batch, Key
+from workflow.utils.commands import billow_command
 
 log = logging.getLogger(__name__)
 
@@ -129,6 +130,9 @@ class LoadedCheckpoint:
 
 def find(place: Path) -> LoadedCheckpoint:
     """Load the newest checkpoint of a run, skipping damaged ones with a warning."""
+    if (place / "manifest.json").exists() and not list_checkpoints(place):
+        command = billow_command("run", place / "config.yaml", "--out", place, "--continue")
+        raise CheckpointError(f"{place} has no usable checkpoint. To start it again: {command}")
     return read_newest_valid(place, read)
 
 
@@ -190,7 +194,7 @@ def _check_worth_returning_to(saved: LoadedCheckpoint) -> None:
         raise CheckpointError(
             f"{saved.path} has missing or damaged frames, and resuming from it here would delete "
             f"the intact {path.name}. Add --out to resume from it in a new folder, or continue "
-            f"from the newest checkpoint: billow run --resume {saved.home}"
+            f"from the newest checkpoint: {billow_command('run', '--resume', saved.home)}"
         )
 
 
@@ -290,9 +294,10 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     limit = plan.config.limits.max_steps
     step = saved.facts["step"]
     if limit is not None and step >= limit:
+        command = billow_command("run", "--resume", saved.home, f"limits.max_steps={2 * step}")
         raise ConfigError(
             f"limits.max_steps is {limit}, but {saved.path} already has {step} training steps. "
-            f"Raise the limit: billow run --resume {saved.home} limits.max_steps={2 * step}"
+            f"The run has finished. To train on, raise the limit: {command}"
         )
     was = dict(flatten_settings(canonical_specs(saved.facts["kept"])))
     now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
