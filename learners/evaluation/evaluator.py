@@ -41,14 +41,18 @@ WINDOWS = 5  # number of simulation-time windows
 ALL = "all"
 SHOWN = 256  # electrons kept per box for plots
 EXPLAINED = """\
-Over all {draws} draws of every box, and all boxes. direction: fraction of draws whose mean u_x has
-the true sign (boxes without net flow are excluded). Chamfer, W1, W2: distances between electron
-momenta, as clouds and per component [m_e c]. spectrum: root mean square error of the predicted
-spectra [ln]. covered: how often the true mean and spread of the momenta lie in the draws' central
-interval (nominal coverage: {nominal:.0%}). width: size of that interval for the mean u_x [m_e c].
-CRPS: W1 minus half the W1 between draws, which does not reward overconfidence. The autoencoder, the
-box mean and the Gaussian are computed from other electrons than they are compared with.
+Over all {draws} draws of every box, and all boxes. The autoencoder, the box mean and the Gaussian
+are computed from other electrons than they are compared with.
 """
+MEANINGS = {  # by the metric whose column they explain
+    "direction": "direction: fraction of draws whose mean u_x has the true sign, if there is flow.",
+    "chamfer": "Chamfer, W1, W2: distances between momenta, as clouds and per component [m_e c].",
+    "crps_x": "CRPS: W1 minus half the W1 between draws, which does not reward overconfidence.",
+    "spectrum_square": "spectrum: root mean square error of the predicted spectra [ln].",
+    "covered": "covered: how often the true mean and spread of the momenta lie in the draws' "
+    "central interval (nominal coverage: {nominal:.0%}).",
+    "width": "width: size of that interval for the mean u_x [m_e c].",
+}
 HALVED = """\
 There is only one draw of each box, so these three and the sampling floor use its two halves. This
 raises the floor by a factor of about 1.4.
@@ -376,11 +380,20 @@ class Evaluation:
             for name in [*names, ResamplingPredictor.name]
         ]
 
-    def text(self) -> str:
-        """Return the tables, a description of their columns and the verdicts as Markdown."""
-        legend = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
-        parts = ["By region:", markdown(by_region(self.rows))]
-        parts += ["By simulation time:", markdown(by_time(self.rows))]
+    def text(self, *, brief: bool = False) -> str:
+        """Return the tables, a description of their columns and the verdicts as Markdown.
+
+        With `brief`, the scores are not broken down by region and time.
+        """
+        regional = by_region(self.rows)
+        present = [name for name in MEANINGS if not all(np.isnan(row[name]) for row in regional)]
+        legend = "\n".join([*(MEANINGS[name] for name in present), EXPLAINED])
+        legend = legend.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
+        if brief:
+            parts = [markdown([row for row in regional if row["region"] == "all"])]
+        else:
+            parts = ["By region:", markdown(regional)]
+            parts += ["By simulation time:", markdown(by_time(self.rows))]
         legend += HALVED * self._halved
         if self._halved and self._samples[0].member is None:
             legend += SAME_SIMULATION

@@ -198,10 +198,10 @@ def evaluate(
             mirrored=not data and trained.may_reverse_flow,
         )
         evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
-    screen.print(evaluation.text())
+    screen.print(evaluation.text(brief=True))
     folder.mkdir(parents=True)
     evaluation.write(folder)
     if plot:
         first = find_simulations(data, chain, config.source.layout)[0] if data else []
         evaluation.draw(folder, config.name, spectrum_axes(chain, first, run, config))
-    screen.print(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
+    screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")

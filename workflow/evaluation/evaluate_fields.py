@@ -131,7 +131,7 @@ def evaluate_fields(
     evaluation.write(folder, results)
     if plot:
         evaluation.draw(folder, results)
-    screen.print(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
+    screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
 
 
 def _evaluate_losses(
