@@ -1,6 +1,7 @@
 """Run the manual's code blocks. CONTRIBUTING.md describes the conventions."""
 
 import os
+import re
 import shutil
 import sys
 import time
@@ -104,6 +105,17 @@ def test_tutorial_leads_from_the_wheel_to_a_live_loss_and_a_comparison(tutorial)
     _, printed, metrics = tutorial
     assert "billow_loss{" in metrics
     assert all(text in printed[-1] for text in ("first", "second", "0.001"))
+
+
+def test_tutorial_shows_the_real_final_block(tutorial):
+    (shown,) = (code for language, code in blocks(TUTORIAL) if language == "text")
+    output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
+    real = output[output.rindex("\nstatus ") + 1 :]
+    score = r"\d+\.\d+(?:e-\d+)?"
+    varying = rf"{score}|in \d+ s, on .*|digest \w+"
+    assert re.sub(varying, "", real) == re.sub(varying, "", shown)
+    scores = [[float(value) for value in re.findall(score, text)] for text in (real, shown)]
+    assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.01)
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=name)

@@ -136,8 +136,13 @@ def group_specs(learners: Sequence[Capabilities], scheme: str, **shared: Any) ->
 
 
 def describe_hardware(scheme: str, devices: Sequence[str]) -> str:
-    """Return one line about a group. Many GPUs are counted by model."""
+    """Return one line about a group."""
+    return f"{describe_devices(devices)}; scheme {scheme}"
+
+
+def describe_devices(devices: Sequence[str]) -> str:
+    """List a group's devices. Many GPUs are counted by model."""
     if len(devices) > 4:
         devices = [device.partition(" (")[2][:-1] or device for device in devices]
     names = [f"{n} x {name}" if n > 1 else name for name, n in Counter(devices).items()]
-    return f"{', '.join(names)}; scheme {scheme}"
+    return ", ".join(names)

@@ -22,14 +22,16 @@ from typing import Any
 from workflow import plugins
 from workflow.cli import diagnose, doctor, evaluate, export, infer, jobs, replay_step, submit, watch
 from workflow.cli.command_groups import list_commands
+from workflow.cli.log_lines import configure_logging
+from workflow.cli.parser import Parser, override_hint
 from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
 from workflow.config.loader import Config, read_config
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, sanitise_text
 from workflow.process.signals import handling
-from workflow.streams.openpmd.step import RepeatedWarnings
 from workflow.types import StreamState
+from workflow.utils.commands import billow_command
 from workflow.utils.install import version
 from workflow.utils.limits import raise_soft_limits, with_advice
 
@@ -39,41 +41,39 @@ END_OF_STREAM = {
 }  # fmt: skip
 
 EXAMPLES = """examples:
-  billow run configs/khi-laptop.yaml                 start a simulation and train on it
-  billow run configs/khi-laptop.yaml learners.count=4 reducer.rule=median
-  billow run my.yaml source.producer=null source.contact=/scratch/run7/simData.sst
-                                                     train on your own running simulation
-  billow run --resume runs/khi-laptop-20260101-120000 limits.steps_after_end=500
-                                                     resume a stopped or killed run
-  billow check my.yaml                               validate a config without running it
-  billow watch runs/khi-laptop-20260101-120000       monitor a running or finished run
-  billow simulate configs/khi-laptop.yaml --plot     simulate only: energies, growth rate, plot
-  billow record khi.sst --out khi.zarr               record a live stream
-  billow init > my.yaml                              write a commented starter config
+  billow init > my.yaml                     # write a starter config
+  billow check my.yaml                      # validate it without running it
+  billow run my.yaml --out runs/first       # start its simulation and train on it
+  billow run my.yaml learners.count=4       # override any key
+  billow watch runs/first                   # show a running or finished run
+  billow run --resume runs/first            # resume a stopped or killed run
+  billow evaluate runs/first                # compare the model with baselines
 """
 CHECK_EXAMPLES = "example: billow check my.yaml learners.count=4"
 OVERRIDES = "override a config key, for example learners.count=4"
 SIMULATE_EXAMPLES = """examples:
-  billow simulate configs/khi-laptop.yaml                    simulate and write energies.csv
-  billow simulate configs/khi-laptop.yaml --plot --movie     also plot the vortices
-  billow simulate configs/khi-laptop.yaml --out khi.bp5 source.producer.first_step=0
-  billow simulate configs/khi-laptop.yaml --stream khi.sst   stream to an external reader
-  billow simulate configs/khi-radiation.yaml --stream simData.sst --radiation radiation.sst
-                                                             two streams, like PIConGPU
+  billow init > my.yaml
+  billow simulate my.yaml                     # simulate and write energies.csv
+  billow simulate my.yaml --plot --movie      # also plot the vortices
+  billow simulate my.yaml --out khi.bp5 source.producer.first_step=0
+  billow simulate my.yaml --stream khi.sst    # stream to an external reader
+two streams, like PIConGPU:
+  billow init --example khi-radiation > radiation.yaml
+  billow simulate radiation.yaml --stream simData.sst --radiation radiation.sst
 """
 RECORD_EXAMPLES = """STREAM is the contact file of a running simulation (SST), which `billow record`
 joins as an additional reader, or a file series (BP, HDF5, JSON). ARCHIVE is readable while it grows
 by `billow replay`, by zarr, or by a config with `contact: ARCHIVE` and `stream: {engine: zarr}`.
 
 examples:
-  billow record /scratch/run7/openPMD/simData.sst --out khi.zarr       from a running PIConGPU
+  billow record /scratch/run7/openPMD/simData.sst --out khi.zarr     # from a running PIConGPU
   billow record simData_%06T.bp5 --out khi.zarr --records e/momentum,e/weighting
-  billow run my.yaml source.record=true             record a run's stream in its run folder
+  billow run my.yaml source.record=true           # record a run's stream in its run folder
 """
 REPLAY_EXAMPLES = """examples:
-  billow replay khi.zarr --stream khi.sst                              at the recorded pace
-  billow replay khi.zarr --stream khi.sst --every 0 --readers 2        as fast as two readers allow
-  billow replay simData_%06T.bp5 --stream khi.sst --every 0.5          two iterations a second
+  billow replay khi.zarr --stream khi.sst                            # at the recorded pace
+  billow replay khi.zarr --stream khi.sst --every 0 --readers 2      # as fast as two readers allow
+  billow replay simData_%06T.bp5 --stream khi.sst --every 0.5        # two iterations a second
 """
 JOIN = "producers.join:join"  # looked up by name, as a config's plug-ins are
 JOIN_EXAMPLES = """A producer with `hosts: 2` or more computes some of its ranks and waits for
@@ -83,8 +83,8 @@ RUNFOLDER/logs/producer-1.log). By default it listens on 127.0.0.1 only;
 The token is never transmitted, but the traffic is not encrypted.
 
 examples:
-  billow simulate configs/khi-laptop.yaml source.producer.hosts=2     prints the join command, waits
-  billow join 127.0.0.1:40123 --token 5b0c2f...                       in another terminal
+  billow simulate my.yaml source.producer.hosts=2   # prints the join command, waits
+  billow join 127.0.0.1:40123 --token 5b0c2f...                     # in another terminal
 on a cluster, with the same BILLOW_TOKEN set on both nodes:
   billow run my.yaml source.producer.hosts=2 source.producer.listen=0.0.0.0:7001
   billow join node1:7001 --wait 300
@@ -95,12 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in `argv` (default: `sys.argv[1:]`) and return its exit code."""
     raise_soft_limits()
     options = _parse(argv)
-    lines = logging.StreamHandler()
-    lines.addFilter(RepeatedWarnings())
-    lines.setFormatter(SanitisingFormatter("%(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(
-        level=logging.INFO if options.verbose else logging.WARNING, handlers=[lines]
-    )
+    configure_logging(verbose=options.verbose)
     try:
         code = int(options.command(options))
         sys.stdout.flush()
@@ -128,26 +123,20 @@ def _report(error: Exception) -> int:
     return code
 
 
-class SanitisingFormatter(logging.Formatter):
-    """A log formatter that strips terminal control characters, which a stream could inject."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return sanitise_text(super().format(record))
-
-
 def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse the arguments, allowing key=value overrides anywhere among the flags."""
     parser = _parser()
     options, rest = parser.parse_known_args(argv)
     if rest and (any(r.startswith("-") for r in rest) or not hasattr(options, "overrides")):
-        parser.error(f"unrecognized arguments: {' '.join(rest)}")
+        hint = override_hint(rest) if hasattr(options, "overrides") else ""
+        parser.error(f"unrecognized arguments: {' '.join(rest)}{hint}")
     if rest:
         options.overrides = [*options.overrides, *rest]
     return options
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="billow",
         usage="%(prog)s [-h] [--verbose] [--version] COMMAND ...",
         epilog=EXAMPLES,
@@ -345,13 +334,22 @@ def _run(options: argparse.Namespace) -> int:
 
 def _launch(options: argparse.Namespace) -> dict[str, Any]:
     from workflow.cli import console
+    from workflow.cli.final_block import print_summary
+    from workflow.cli.stop_notice import announcing_stop
     from workflow.driver.checkpoints import resume
     from workflow.driver.launch import continue_run, launch
+    from workflow.state.liveness import read_summary
 
     config, overrides, saved = options.config, list(options.overrides), None
     if options.continued and (options.out is None or options.resume is not None):
         raise ConfigError("Use --continue as in `billow run CONFIG --out DIR --continue`.")
     if options.resume is not None:
+        if config is not None and "=" not in config:
+            command = billow_command("run", "--resume", options.resume, *overrides)
+            raise ConfigError(
+                f"--resume uses the config in the run folder. Leave out {config}, and give any "
+                f"changes as key=value: {command}"
+            )
         saved = resume.find(options.resume.expanduser().resolve())
         overrides = overrides if config is None else [config, *overrides]
         config = saved.home / "config.yaml"
@@ -366,15 +364,20 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
             print(f"resuming from {saved.path.name} of {saved.home}", flush=True)
         view = console.RunDisplay(folder, plain=options.plain)
         watch.start_page(folder, options)
-        with view:
-            yield view.turn
+        try:
+            with view, announcing_stop():
+                yield view.turn
+        except KeyboardInterrupt:
+            if aborted := read_summary(folder):
+                print_summary(aborted, folder)
+            raise
 
     how = {"out": options.out, "inline": options.inline, "observer": observer}
     if options.continued:
         folder, summary = continue_run(config, *overrides, announce=print, **how)
     else:
-        folder, summary = launch(config, *overrides, saved=saved, **how)
-    console.print_summary(summary, folder)
+        folder, summary = launch(config, *overrides, saved=saved, announce=print, **how)
+    print_summary(summary, folder)
     return summary
 
 
@@ -444,13 +447,13 @@ def _join(options: argparse.Namespace) -> int:
 
 
 def _check(options: argparse.Namespace) -> int:
-    from workflow.cli import console
+    from workflow.cli.estimate import print_estimate
     from workflow.driver.checks.dry_run import Sizes, dry_run
     from workflow.driver.launch import load_plan
 
     built, sizes = load_plan(options.config, *options.overrides), Sizes()
     outcome = dry_run(built, sizes)
-    console.print_estimate(built.config, built, sizes)
+    print_estimate(built.config, built, sizes)
     print(sanitise_text(outcome))
     return DONE
 

@@ -12,8 +12,10 @@ INDENT = "\n" + 25 * " "  # the column of the doctor's results
 
 
 def communication() -> str:
-    """Describe the schemes that this machine offers."""
-    return INDENT.join(explain(*plugins.load("learners.peers.capabilities:survey", "doctor")()))
+    """Describe the chosen schemes and, on a machine with GPUs, why the others are not."""
+    devices, interfaces = plugins.load("learners.peers.capabilities:survey", "doctor")()
+    lines = explain(devices, interfaces)
+    return INDENT.join(line for line in lines if devices[0].gpu or not line.startswith(" "))
 
 
 def explain(devices: Sequence[Capabilities], interfaces: Sequence[str]) -> list[str]:
@@ -39,4 +41,4 @@ def explain(devices: Sequence[Capabilities], interfaces: Sequence[str]) -> list[
         lines.append(f"{case}: {chosen} is chosen, as the first available scheme")
         for scheme, why in rejected.items():
             lines.append(f"  {scheme:14} {f'unavailable: {why}' if why else 'available'}")
-    return [*lines, "not implemented: stream-triggered, kernel-triggered, kernel-initiated"]
+    return lines

@@ -16,20 +16,23 @@ from workflow.diagnosis.kinds import KINDS
 from workflow.diagnosis.report import ACT, Diagnosis
 from workflow.errors import ConfigError, RunFailed, sanitise_text
 from workflow.process.signals import handling
+from workflow.state.journal import run_file
+from workflow.state.journal_reader import events_reversed
 from workflow.state.liveness import run_status
 from workflow.utils.files import check_new_path
 
 DIAGNOSE = "name the actor, host or link that is at fault in a live or finished run"
 DIAGNOSE_EXAMPLES = """examples:
   billow diagnose runs/my-run --json incidents.json
-  billow diagnose runs/my-run --act                     move actors off faulty hosts from now on
-  billow diagnose drill-1 drill-2 --train mine.npz      train a classifier on your own drills
+  billow diagnose runs/my-run --act                   # move actors off faulty hosts from now on
+  billow diagnose drill-1 drill-2 --train mine.npz    # train a classifier on your own drills
 """
+INJECTED_WITHIN_S = 5.0  # between an injected fault and the start of its incident
 DRILL = "inject seeded faults into a run, and score what was detected and lost"
 DRILL_EXAMPLES = """Network faults need root, and affect only namespaces that the drill creates.
 
 examples:
-  billow drill my.yaml                                  each possible type of fault once
+  billow drill my.yaml                                # each possible type of fault once
   billow drill my.yaml --types hang,crash --seed 3
   billow drill my.yaml --minutes 30 --out runs/drill
 """
@@ -74,6 +77,7 @@ def _diagnose(options: argparse.Namespace) -> int:
     over = run_status(folder, time.time()).over
     for incident in result.incidents:
         incident.ongoing &= not over
+    _mark_injected(result, folder)
     if options.act:
         if over or not os.access((folder / ACT).parent, os.W_OK):
             raise ConfigError(f"--act: {folder} has no live run of yours with telemetry.")
@@ -81,6 +85,17 @@ def _diagnose(options: argparse.Namespace) -> int:
         print(f"The run now acts on its verdicts. To stop that, delete {folder / ACT}.")
     _output(diagnosis_lines(result), result.model_dump(), options.json)
     return 0
+
+
+def _mark_injected(result: Diagnosis, folder: Path) -> None:
+    """Replace the advice for the incidents that the config's `faults` caused."""
+    if not (result.incidents and run_file(folder).exists()):
+        return
+    for _, fault in events_reversed(run_file(folder), ["fault/inject"]):
+        for incident in result.incidents:
+            coincides = abs(incident.start - fault["t"]) < INJECTED_WITHIN_S
+            if coincides and fault.get("node") == incident.culprit:
+                incident.advice = "Nothing: the config's `faults` injected this."
 
 
 def diagnosis_lines(result: Diagnosis) -> Iterator[str]:

@@ -25,10 +25,10 @@ from workflow.utils.install import install_command
 
 WHAT = "check that this machine, or every node of a cluster, can run Billow"
 EXAMPLES = """examples:
-  billow doctor                                                   this machine
-  billow doctor my.yaml --address HEAD:6379 --out /shared/runs    on a node of a Ray cluster
-  billow doctor my.yaml --address http://HEAD:8265                through Ray Jobs
-  billow submit my.yaml --slurm --nodes 2 --doctor --wait         in a short Slurm job
+  billow doctor                                                 # this machine
+  billow doctor my.yaml --address HEAD:6379 --out /shared/runs  # on a node of a Ray cluster
+  billow doctor my.yaml --address http://HEAD:8265              # through Ray Jobs
+  billow submit my.yaml --slurm --nodes 2 --doctor --wait       # in a short Slurm job
 """
 
 

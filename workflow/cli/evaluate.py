@@ -15,7 +15,7 @@ follows its simulation: --on simData.bp5 radiation.bp5.
 
 examples:
   billow evaluate runs/khi-fields-20260101-120000
-  billow simulate configs/khi-inversion.yaml --out unseen.bp5 seed=1001
+  billow simulate my.yaml --out unseen.bp5 seed=1001
   billow evaluate runs/khi-inversion-20260101-120000 --on unseen.bp5 --plot
   billow evaluate runs/a/checkpoints/step-000400 --on unseen.bp5 --trained-on seen.bp5 --draws 100
   billow evaluate model.onnx --on unseen.h5

@@ -56,9 +56,10 @@ def run(options: argparse.Namespace) -> int:
     given = {f.name: getattr(options, f.name) for f in dataclasses.fields(ExportOptions)}
     report = export(options.place, options.out, ExportOptions(**given))
     about = report.about
+    kind = "ONNX" if about.get("onnx") else "safetensors"
     print(
         f"{options.out}: {about['model']['use']}, {about['parameters']:,} parameters, "
-        f"after {about['step']} training steps"
+        f"after {about['step']} training steps; {kind}, for billow.load_model"
     )
     if graph := about.get("onnx"):
         inputs = (

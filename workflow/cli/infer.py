@@ -65,6 +65,6 @@ def run(options: argparse.Namespace) -> int:
     settings = Settings(**{name: value for name, value in given.items() if value is not None})
     screen = Progress(plain=options.plain)
     summary = infer(options.model, options.on, options.out, settings, screen)
-    for line in summary.text().splitlines():
+    for line in summary.text(with_actors=settings.actors > 0).splitlines():
         screen.print(sanitise_text(line))
     return 130 if summary.interrupted else 3 if summary.source_lost else 0

@@ -12,7 +12,7 @@ REPORT = "write a single-file HTML report of a run, even a killed one"
 REPORT_EXAMPLES = """The file is self-contained, has no scripts and includes the run's config.
 
 examples:
-  billow report runs/khi-laptop-20260101-120000                     writes report.html there
+  billow report runs/khi-laptop-20260101-120000                   # writes report.html there
   billow report runs/khi-laptop-20260101-120000 --out khi.html --csv khi-columns
   billow report runs/khi-laptop-20260101-120000 --png khi-charts
 """
@@ -21,7 +21,7 @@ METRICS_EXAMPLES = """The output describes each metric in a HELP line.
 
 examples:
   billow metrics runs/khi-laptop-20260101-120000
-  billow metrics RUNFOLDER > /var/lib/node_exporter/billow.prom     for its textfile collector
+  billow metrics RUNFOLDER > /var/lib/node_exporter/billow.prom   # for its textfile collector
 """
 
 

@@ -19,11 +19,12 @@ from workflow.jobs.plugin_files import user_code
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.state.journal import run_file
 from workflow.state.run_lock import run_lock
+from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
 
 WHAT = "run a workflow under Slurm or on a Ray cluster"
 EXAMPLES = """examples:
-  billow submit configs/khi-laptop.yaml --slurm --nodes 2 --time 30
+  billow submit my.yaml --slurm --nodes 2 --time 30
   billow submit my.yaml --slurm --profile site.yaml --nodes 4 --gpus 4 learners.count=16
   billow submit my.yaml --slurm --nodes 2 --simulation-nodes 1 --simulation 'warpx.2d inputs'
   billow submit my.yaml --address http://127.0.0.1:8265 --out /shared/runs/first
@@ -70,10 +71,10 @@ def run(options: argparse.Namespace) -> int:
     if job is None:
         return 0
     visible = bool(read_manifest(folder))
-    where = shlex.join([str(folder), *([] if visible else ["--address", options.address])])
+    where = [str(folder), *([] if visible else ["--address", options.address])]
     print(f"submitted job {job.id}\nrun folder: {folder}")
     for name in ("status", "logs", "cancel", *["watch"] * visible):
-        print(f"  billow {name} {where}", flush=True)
+        print(f"  {billow_command(name, *where)}", flush=True)
     if visible:
         jobs.print_tunnel(folder)
     return jobs.follow(job) if options.wait else 0

@@ -12,12 +12,12 @@ from workflow.errors import ConfigError
 
 WHAT = "show a run, live or finished, or compare several"
 EXAMPLES = """examples:
-  billow watch runs/khi-laptop-20260101-120000                 in the terminal
-  billow watch runs/khi-laptop-20260101-120000 --page          in a browser on this machine
-  billow watch runs/khi-a runs/khi-b --page                    compare runs: a table and curves
-  billow watch runs                                            print the table of all runs in runs/
+  billow watch runs/khi-laptop-20260101-120000               # in the terminal
+  billow watch runs/khi-laptop-20260101-120000 --page        # in a browser on this machine
+  billow watch runs/khi-a runs/khi-b --page                  # compare runs: a table and curves
+  billow watch runs                                          # print the table of all runs in runs/
   billow watch runs/khi-laptop-20260101-120000 --page --host 0.0.0.0 --port 8800
-                                                               remote access, with a token
+                                                             # remote access, with a token
 """
 
 

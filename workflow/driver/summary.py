@@ -22,6 +22,7 @@ from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.membership.learner_group import LearnerMember
 from workflow.types import Key, StreamState
+from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
@@ -73,8 +74,8 @@ def summarise(run: DataContext) -> dict[str, Any]:
     if run.status != "failed" and (problem := _problem(run, balance)):
         run.fail(problem)
     if divergence := run.divergence():
-        log.warning("The run %s.", divergence["message"])
-        run.reason = "; ".join(filter(None, [run.reason, divergence["message"]]))
+        log.warning("The run %s.", divergence["message"], extra=UNLISTED)
+        run.reason = "; ".join(filter(None, [run.reason.rstrip("."), divergence["message"]]))
     wall_s = time.time() - run.began
     training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
     losses = run.losses

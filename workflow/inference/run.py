@@ -95,18 +95,21 @@ class Summary:
                     )
                 self.reasons[reason] += 1
 
-    def text(self) -> str:
+    def text(self, *, with_actors: bool = True) -> str:
         """Return the report for the console."""
         c = self.counts
         lines = [
             f"{c['iterations']} iterations written, with results for {c['boxes']} boxes",
             f"back-pressure: blocks skipped in {c['skipping']} iterations, "
             f"{c['dropped']} iterations dropped",
-            f"sent to actors: {c['sent_bytes']:,} bytes; bytes saved: "
-            f"{c['frame_bytes'] - c['sent_bytes']:,} by sparse changes, "
-            f"{c['state_bytes']:,} by resident state",
             *(f"{n} boxes not scored: {reason}" for reason, n in self.reasons.most_common(3)),
         ]
+        if with_actors:
+            lines.append(
+                f"sent to actors: {c['sent_bytes']:,} bytes; bytes saved: "
+                f"{c['frame_bytes'] - c['sent_bytes']:,} by sending only changes, "
+                f"{c['state_bytes']:,} by keeping earlier frames in the actors"
+            )
         if c["missed"]:
             lines.append(f"{c['missed']} iterations were unreadable or discarded by the producer")
         if c["updates"]:

@@ -56,7 +56,7 @@ class _Collector(WarningHandler):
         with self._receiving:
             for process, text in receive_warnings(spool_folder(self.folder)):
                 if self._add(process or DRIVER, text):
-                    log.warning("%s", text, extra={**UNLISTED, "sender": process})
+                    log.warning("%s", f"{process}: {text}" if process else text, extra=UNLISTED)
 
     def receive_until(self, ended: threading.Event) -> None:
         while not ended.wait(POLL_S):

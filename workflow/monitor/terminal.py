@@ -14,7 +14,7 @@ from rich.text import Text
 from workflow.monitor.curve import Sparkline
 from workflow.monitor.run_stats import RunStats, as_int, numbers, one_line, sanitise
 from workflow.state.divergence import describe_divergence
-from workflow.state.journal import Event
+from workflow.state.journal import Event, number
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 
 COLOURS = {
@@ -25,6 +25,8 @@ COLOURS = {
     "failed": "red",
     "lost": "red",
 }
+DETAILS = ("data", "forgetting", "weights", "summary")  # rows that a brief view omits
+ROUTINE = ("/join", "/start", "reduce/group", "stream/state", "checkpoint/written")  # and events
 
 
 class LiveView:
@@ -69,20 +71,32 @@ class LiveView:
     def lines(self) -> list[str]:
         """Return the view as plain lines, for a pipe or a file."""
         rows = [f"{label}: {text}" for label, text in self.rows()]
+        rows += [f"warning: {line}" for line in self.tally.warnings.lines()]
         return rows + [f"  {note}" for note in self.tally.notes]
 
-    def render(self) -> RenderableType:
-        """Render the view for a terminal."""
+    def render(self, *, brief: bool = False) -> RenderableType:
+        """Render the view for a terminal; if `brief`, without details and warnings."""
         table = Table.grid(padding=(0, 2))
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")
-        colour = COLOURS[self.state(time.time()).state]
+        state = self.state(time.time())
+        at_a_limit = state.state == "stopped" and state.why.startswith(("limits.", "validation."))
+        colour = COLOURS["ended" if at_a_limit else state.state]
         curves = {"loss": self.tally.loss, "held-out loss": self.tally.held_out}
         for label, text in self.rows():
-            table.add_row(Text(label), Text(text, style=colour if label == "state" else ""))
+            if brief and label in DETAILS:
+                continue
+            heading = Text("boxes" if label == "frames" else label)  # as in the final block
+            table.add_row(heading, Text(text, style=colour if label == "state" else ""))
             if label in curves and len(curves[label]) > 1:
                 table.add_row(Text(""), Sparkline(curves[label].values, "cyan"))
-        notes = [Text(note, style="dim", overflow="fold") for note in self.tally.notes]
+        for line in [] if brief else self.tally.warnings.lines():
+            table.add_row(Text("warning"), Text(line, style="yellow"))
+        notes = [
+            Text(note, style="dim", overflow="fold", no_wrap=False)
+            for note in self.tally.notes
+            if not (brief and any(event in note for event in ROUTINE))
+        ]
         return Group(table, *notes)
 
     def rows(self) -> Iterator[tuple[str, str]]:
@@ -107,7 +121,9 @@ class LiveView:
         if tally.bottleneck:
             yield "bottleneck", tally.bottleneck
         yield "loss", _format_curve(tally.loss.first, tally.loss.last)
-        yield "held-out loss", _format_curve(tally.held_out.first, tally.held_out.last)
+        untrained = number((summary or {}).get("loss_first"))
+        first = tally.held_out.first if untrained is None else untrained
+        yield "held-out loss", _format_curve(first, tally.held_out.last)
         if tally.baselines:
             yield "baselines", ". ".join(tally.baselines.values())
         yield "forgetting", tally.forgetting_words()

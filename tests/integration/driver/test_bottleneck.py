@@ -8,7 +8,7 @@ import pytest
 import billow
 from tests.integration.dataset.test_dataset import python
 from tests.support.slow_parts import SECONDS, open_slow_stream
-from workflow.cli.console import print_summary
+from workflow.cli.final_block import print_summary
 from workflow.state.bottleneck import STAGES
 
 pytestmark = pytest.mark.slow
@@ -66,7 +66,7 @@ def test_an_inline_run_names_its_slow_stage(config, stage, capsys):
     assert sum(found["shares"].values()) == pytest.approx(1)
     assert run.tally.bottleneck.startswith(f"{stage}. Shares of time: simulation")
     print_summary(run.summary, run.folder)
-    assert run.tally.bottleneck in capsys.readouterr().out
+    assert f"bottleneck: {stage}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("stage", ["simulation", "transforms"])

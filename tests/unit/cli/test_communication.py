@@ -26,4 +26,4 @@ def test_the_choice_and_its_reasons(gpus, nccl, interfaces, chosen, reason):
 
 
 def test_this_machine_offers_shared_memory():
-    assert "shared_memory  available" in communication()
+    assert "on this host: shared_memory is chosen" in communication()

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from workflow.cli import console
+from workflow.cli.final_block import print_summary
 from workflow.monitor import overview_reader, run_data
 from workflow.monitor.curve import POINTS, BoundedCurve
 from workflow.monitor.overview import RunOverview
@@ -234,10 +235,10 @@ def test_a_failed_run_prints_its_error_in_lines_and_names_its_weights(tmp_path, 
     summary = json.loads(SUMMARY)
     facts = {"weights_digest": "abc123"}
     write_checkpoint(tmp_path / "checkpoints", step=7, state={}, moments={}, facts=facts, keep=1)
-    console.print_summary(summary, tmp_path)
+    print_summary(summary, tmp_path)
     first, second, *rest = capsys.readouterr().out.splitlines()
-    assert first.split() == ["status", "failed", "(ValueError:", "no"]
-    assert second.split() == ["in", "model.py?)"]
-    assert "weights abc123 in the checkpoint step-000007" in [" ".join(s.split()) for s in rest]
+    assert first.split() == ["status", "failed:", "ValueError:", "no"]
+    assert second.split() == ["in", "model.py?"]
+    assert any(line.endswith("step-000007, digest abc123") for line in rest)
     note = RunOverview().take({"t": 0, "source": "run", "event": "run/end", "why": "a:\n  b\x1b"})
     assert note.endswith("run/end: a: b?")

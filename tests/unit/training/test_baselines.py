@@ -66,7 +66,7 @@ def test_persistence_is_not_helped_by_the_normalisation_of_the_input():
 
 
 def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
-    from workflow.cli.console import print_summary
+    from workflow.cli.final_block import print_summary
 
     run = run_small("learners.optimizer.lr=1.0e-9", "replay.batches_per_sample=0.5", inline=True)
     assert "one Gaussian" in run.summary["baselines"]["beaten_by"]

@@ -39,7 +39,9 @@ MODULES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
-    "workflow.cli.app:Printable": "SanitisingFormatter",
+    "workflow.cli.app:Printable": "workflow.cli.log_lines:SanitisingFormatter",
+    "workflow.cli.console:print_summary": "workflow.cli.final_block:print_summary",
+    "workflow.cli.console:print_estimate": "workflow.cli.estimate:print_estimate",
     "workflow.cli.console:Screen": "RunDisplay",
     "workflow.cli.replay:Pace": "ReplayPacer",
     "workflow.cli.replay_step:recorded": "recording_overrides",

@@ -56,6 +56,7 @@ class Sizes:
     """What a dry run measured. `arrays` is None if it found no sample."""
 
     arrays: Mapping[str, int] | None = None  # bytes of each array of a sample
+    shapes: Mapping[str, tuple[int, ...]] | None = None  # of these arrays
     read_bytes: int = 0  # of one box
     sampled_bytes: int = 0  # of one sample in a batch, if the plan has a sampler
     gradient_bytes: int = 0
@@ -304,6 +305,7 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
     with _stage("validation"):
         learner.evaluate_windows({"check": arrays}, state)
     sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
+    sizes.shapes = {name: array.shape for name, array in sample.arrays.items()}
     if plan.sampler is not None:
         sizes.sampled_bytes = sum(array.nbytes for array in arrays.values()) // count
     sizes.gradient_bytes = values.nbytes

@@ -86,16 +86,23 @@ class EstimateRow:
         return f"  {number}{self.where}: {size}, {self.what}"
 
 
-def estimate(plan: Plan, *, size: int | None = None) -> list[EstimateRow]:
+def estimate(
+    plan: Plan, *, size: int | None = None, sample: int | None = None
+) -> list[EstimateRow]:
     """Return the memory of each process that holds data, and the disk space for spilling.
 
     Args:
         plan: The run.
         size: The bytes of an iteration; by default the producer's estimate.
+        sample: The measured bytes of a sample, for a chain that does not declare its shapes.
     """
     if size is None:
         size = iteration_bytes(plan)
-    return [*_writer_rows(plan, size), *_reader_rows(plan.config, size), *_sample_rows(plan)]
+    return [
+        *_writer_rows(plan, size),
+        *_reader_rows(plan.config, size),
+        *_sample_rows(plan, sample),
+    ]
 
 
 def _times(count: int, size: int | None) -> int | None:
@@ -163,12 +170,12 @@ def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
     return rows
 
 
-def _sample_rows(plan: Plan) -> list[EstimateRow]:
+def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
     """Estimate the memory for samples from their declared shapes, at 4 bytes per value."""
     config = plan.config
     replay = config.replay
     capacity = _shard_capacity(config)
-    sample = sample_bytes(plan.chain)
+    sample = sample_bytes(plan.chain) or measured
     if sample is None:
         what = f"{capacity} samples, whose shape the data sets"
         return [EstimateRow(where="replay shard", count=config.parts, what=what, size=None)]

@@ -1,0 +1,83 @@
+"""The output of `billow check`."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.markup import escape
+
+from workflow import streams
+from workflow.config.loader import Config
+from workflow.driver.checks.dry_run import Sizes
+from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
+from workflow.driver.planning.plan import Plan
+from workflow.ingest import chain as chains
+from workflow.runtime.memory import MIB
+
+if TYPE_CHECKING:
+    from workflow.streams.readers.probe import RecordingInfo
+
+
+def _recording_of(config: Config) -> RecordingInfo | None:
+    """Describe the source if it is a recording; otherwise return None."""
+    source = config.source
+    if source.contact is None or source.stream.engine == "sst" or source.follow:
+        return None
+    return streams.describe(source.contact, source.stream.engine, source.layout)
+
+
+def _describe_recording(recorded: RecordingInfo) -> str:
+    first, last = recorded.iterations[0], recorded.iterations[-1]
+    end = "" if recorded.finished else ", unfinished (still being written, or truncated)"
+    return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
+
+
+def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> None:
+    """Print the source, sample shapes and estimated memory use of a valid config.
+
+    Raises:
+        ConfigError: By the `sizes` of a dry run, the run cannot fit on this machine.
+    """
+    shapes = chains.output_shapes(plan.chain)
+    recorded = _recording_of(config)
+    size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
+    sample = None
+    if sizes and sizes.arrays and sizes.shapes:
+        shapes = {name: sizes.shapes.get(name, shape) for name, shape in shapes.items()}
+        sample = sum(sizes.arrays.values())
+        size = size or sizes.read_bytes * (plan.boxes or 0) or None
+    outputs = recorded.iterations if recorded else getattr(plan.producer, "outputs", None)
+    length = None if outputs is None or config.source.ensemble else len(outputs)
+    peak = sizes and estimate_peak(plan, sizes, iterations=length)
+    if peak and config.cluster.address is None:
+        peak.check()
+    console = Console()
+    lines = [
+        f"config '{config.name}' is valid; nothing was started.",
+        f"source '{config.source.name}': "
+        + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
+        + (f", records {', '.join(plan.records)}" if plan.records else ""),
+        *([_describe_recording(recorded)] if recorded else []),
+        "samples: "
+        + ", ".join(f"{name} {'(any shape)' if s is None else s}" for name, s in shapes.items()),
+        f"{config.learners.count} learners"
+        + (f" of {config.learners.stages.count} stages" if config.learners.stages else "")
+        + f", quorum {config.reducer.wanted(config.gradients)}",
+        "memory, excluding process overhead, for iterations of "
+        + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
+        *map(str, estimate(plan, size=size, sample=sample)),
+        *([str(peak)] if peak else []),
+    ]
+    contact, stream = config.source.contact, config.source.stream
+    if contact is not None and recorded is None and not Path(contact).exists():
+        lines.append(
+            f"note: '{contact}' does not exist yet; a run waits {stream.open_timeout_s:g} s for it"
+        )
+    if stream.parameters.get("QueueFullPolicy") == "Discard":
+        lines.append("note: QueueFullPolicy Discard loses the NEWEST iterations when readers lag")
+    for line in lines:
+        console.print(escape(line), soft_wrap=True)
+    sys.stdout.flush()
