@@ -112,7 +112,7 @@ class LivenessMonitor:
         if summary is not None:
             status = summary.get("status")
             if status in ENDINGS:
-                return RunStatus(state=status, why=str(summary.get("reason") or "see summary.json"))
+                return RunStatus(state=status, why=str(summary.get("reason") or "no more data"))
             return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
             if now - _modified_at(self._folder) <= self._silence_s:
