@@ -86,6 +86,8 @@ def _training(summary: Summary) -> Rows:
     text += f" in {summary['wall_s']:.0f} s"
     if devices := summary.get("devices"):
         text += f", on {describe_devices(devices)}"
+        if set(devices) != {"CPU"}:  # GPUs may have fallen back on a slower scheme
+            text += f"; scheme {summary['scheme']}"
     if bottleneck := summary.get("bottleneck"):
         text += f"; bottleneck: {bottleneck['stage']}"
     yield "training", text
@@ -119,7 +121,8 @@ def _data(summary: Summary) -> Rows:
     parts.append(f"{counts.get('lost') or 'none'} lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     yield "data", f"{counts['produced']} boxes: {', '.join(parts)}{unexplained}"
-    for outcome in ("dropped", "lost"):
+    status_explains_drops = "limits.max_dropped" in summary["reason"]
+    for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:
         if text := _reasons(reasons, f"{outcome}: "):
             yield outcome, text
     for name, join in summary["partners"].items():

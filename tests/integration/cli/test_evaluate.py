@@ -63,9 +63,9 @@ def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, 
     command = ["evaluate", str(folder), "--on", str(unseen), "--trained-on", str(seen)]
     assert main([*command, "--out", str(out), "--draws", "9", "--plot", "--plain"]) == 0
     said = capsys.readouterr().out
-    assert "By region:" in said
+    assert "By region:" in (out / "evaluation.md").read_text()
     assert "| nearest training sample" in said
-    assert (out / "evaluation.md").read_text() in said
+    assert (out / "evaluation.md").read_text().splitlines()[-1] in said
     boxes = table(out / "boxes.csv")
     assert len(boxes) == 16 * 4 * 8  # iterations, boxes, guesses
     assert {row["region"] for row in boxes} == {"vortex layer 1", "vortex layer 2"}
@@ -90,7 +90,8 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     assert main(["evaluate", str(run.folder), "--plain"]) == 0
     said = capsys.readouterr().out
     assert all(text in said for text in ("By quantity", "linear model", "sampling floor"))
-    assert "| vortex layer 2" in said  # a reflection in z leaves the flow as it is
+    (report,) = folder.glob("evaluation-*/evaluation.md")
+    assert "| vortex layer 2" in report.read_text()  # a reflection in z leaves the flow as it is
 
     assert main(["export", str(run.folder), "--out", str(run.folder / "m.safetensors")]) == 0
     model = billow.load_model(run.folder / "m.safetensors")

@@ -52,7 +52,7 @@ def test_learners_use_nccl_across_a_failure_or_else_gloo(command, tmp_path):
     assert (summary["restarts"], summary["weights_agree"]) == (1, True)
     assert {event["scheme"] for event in groups(tmp_path / "nccl")} == {summary["scheme"], "nccl"}
     assert all(len({*e["devices"]}) == len(e["learners"]) for e in groups(tmp_path / "nccl"))
-    assert f"devices {', '.join(summary['devices'])}; scheme nccl" in said
+    assert f"on {', '.join(summary['devices'])}; scheme nccl" in said
 
     said = command(*run, "gloo", STAND_IN_NCCL="broken")
     assert "NCCL cannot connect" in said
