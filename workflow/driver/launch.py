@@ -135,6 +135,7 @@ def launch(
         if saved is None:
             folder = make_run_folder(place, built.config.name)
         else:
+            _complete_loggers(built, saved.home, saved)
             check_compatible(built, saved)
             if summary := continuation.ended_summary(built, saved):
                 announce(continuation.ENDED)
@@ -165,6 +166,7 @@ def continue_run(
     with _planned(config, *overrides, inline=inline) as built:
         continuation.check_folder(folder)
         with run_lock(folder) as driver_dead:
+            _complete_loggers(built, folder)
             if summary := continuation.finished_summary(folder, built.config):
                 announce(f"the run in {folder} has already finished")
                 return folder, summary
@@ -208,6 +210,15 @@ def _execute(
     if before is not None and (started.refused or (fruitless and before.lacks_checkpoints())):
         before.restore()
     return folder, summary
+
+
+def _complete_loggers(built: Plan, folder: Path, saved: LoadedCheckpoint | None = None) -> None:
+    """Send the loggers of a finished run what they have missed."""
+    if not built.config.loggers:
+        return
+    ended = continuation.ended_summary(built, saved) if saved else None
+    if summary := ended or continuation.finished_summary(folder, built.config):
+        Loggers(built.config, folder, unfinished=True).close(summary)
 
 
 def _result(folder: Path, summary: Mapping[str, Any]) -> RunData:

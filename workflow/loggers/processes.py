@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
-import shlex
 import subprocess
 import threading
 import time
@@ -20,6 +19,7 @@ from workflow.digests import digest_of
 from workflow.errors import ConfigError
 from workflow.loggers.progress import FOLDER, LoggerProgress
 from workflow.state.journal import Journal, encode, run_file
+from workflow.utils.commands import billow_command
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class LoggerProcess:
             threading.Thread(target=self._process.wait, daemon=True).start()
         self.check()
         if self._process.poll() is not None and not self._progress().finished:
-            command = shlex.join(["billow", "run", "--resume", str(self._folder)])
+            command = billow_command("run", "--resume", self._folder)
             self._report("incomplete", f"it lacks a part of the run, which `{command}` sends")
 
     def _send(self, line: bytes, after: threading.Thread | None = None) -> threading.Thread:

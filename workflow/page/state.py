@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -35,6 +34,7 @@ from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lan
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import RESUME, Event, number
 from workflow.state.liveness import read_summary
+from workflow.utils.commands import billow_command
 from workflow.utils.credentials import hide_in_yaml
 
 CHARTS = 44  # no chart for a further loss term is added beyond this many
@@ -158,11 +158,11 @@ class PageState:
             "name": self.name,
             "title": sanitise(self.folder.name, 255),
             "folder": str(self.folder),
-            "command": shlex.join(["billow", "watch", str(self.folder), "--page"]),
+            "command": billow_command("watch", str(self.folder), "--page"),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state,
             "diverged": bool(describe_divergence(summary)),
-            "why": "" if summary and not summary.get("reason") else one_line(state.why),
+            "why": one_line(state.why),
             "over": state.over,
             "words": words,
             "problems": list_problems(self.overview, state, summary),

@@ -21,7 +21,7 @@ class Lines:
         if self.trouble == "raise" and step == 2:
             self.trouble = ""
             raise OSError("the server is away")
-        if self.trouble == "crash":
+        if self.trouble == "crash" and not self.path.with_name("go").exists():
             os._exit(9)
         while self.trouble == "slow" and not self.path.with_name("go").exists():
             time.sleep(0.05)

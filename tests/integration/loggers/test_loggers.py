@@ -95,6 +95,13 @@ def test_failing_and_slow_loggers_are_reported_and_training_goes_on(tmp_path, mo
     wait_for(lambda: ["finish", "stopped", 12] in lines(tmp_path / "slow"))
     assert losses(tmp_path / "slow") == journaled(tmp_path)
 
+    monkeypatch.setattr(processes.LoggerProcess, "wait", original)
+    complete = lines(tmp_path / "raise")
+    with pytest.raises(ConfigError, match="already has 12 training steps"):
+        billow.resume(tmp_path / "run", inline=True)
+    assert losses(tmp_path / "crash") == journaled(tmp_path)
+    assert lines(tmp_path / "raise") == complete
+
 
 @pytest.mark.parametrize(
     ("logger", "message"),
