@@ -184,7 +184,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "samples": ("replay", "Training examples made from frames."),
     "training": ("learners", "An update is skipped when too few gradients arrive in time."),
     "loss": ("learning", "Mean over the learners at the first and latest step."),
-    "held-out loss": ("learning", "Loss at the first and latest validation."),
+    "held-out loss": ("learning", "The earliest known and the latest validation loss."),
     "baselines": ("learning", "Held-out metrics beside those of trivial models. Lower is better."),
     "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
