@@ -1,4 +1,4 @@
-# mypy: disable-error-code="no-untyped-def, untyped-decorator"
+# mypy: disable-error-code="no-untyped-def, untyped-decorator, call-arg, unreachable"
 """The compiled loops over large fields. Load this module with `workflow.scans.kernels`."""
 
 import numpy as np

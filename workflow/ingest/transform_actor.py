@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -35,7 +35,7 @@ from workflow.ranges import Draw
 from workflow.recipes import by_channel
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.types import Array, Box, Dropped, Frame, Key
+from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 from workflow.windows import STACKED
 
 BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
@@ -96,7 +96,9 @@ class TransformActor:
             if sampling.weighted
         ]
         stacks = chains.stacks_first(self._chain)
-        self._apply_chain = partial(chains.prepare, self._chain)
+        self._apply_chain: Callable[..., Sample | Frame | Dropped] = partial(
+            chains.prepare, self._chain
+        )
         if stacks:
             self._apply_chain = partial(chains.stacked, self._chain, borrow=remote)
         self._borrows = stacks and remote

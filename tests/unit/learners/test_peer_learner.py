@@ -8,8 +8,9 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.simulators.peers import local_group, together
 from learners.peers import chunks, direct
+from learners.peers.gathered_mean import GatheredMean
 from learners.peers.overlap import GradientCopier
-from learners.peers.transport import ExchangeFailed
+from learners.peers.transport import ExchangeFailed, complete
 from learners.reducers import means
 from learners.reducers.angles import cosines
 from learners.reducers.rules import Mean, Median
@@ -101,3 +102,40 @@ def test_angles_between_many_gradients_are_estimated_and_the_rest_is_exact():
     exact = stacked @ stacked.T
     np.testing.assert_allclose([gram[-1], np.diag(gram)], [exact[-1], np.diag(exact)], rtol=1e-4)
     assert 1e-3 < np.abs(cosines(gram) - cosines(exact)).max() < 0.08
+
+
+@pytest.mark.parametrize(("spoilt", "quorum"), [((), 1), ((1,), 1), ((0, 3), 3)])
+@pytest.mark.parametrize("senders", [1, 3])
+def test_the_mean_in_one_exchange_equals_the_direct_all_reduce(spoilt, quorum, senders):
+    gradients = np.random.default_rng(0).normal(size=(4, 101)).astype(np.float32)
+    gradients[[*spoilt], -1] = np.inf
+    inputs = [Contribution(str(i), i, (i % senders,)) for i in range(4)]
+    block = Block(
+        number=0, steps={}, aggregators=(0, 1, 2), replicas=1, timeout_s=60, quorum=quorum
+    )
+
+    def results(kind):
+        def reduce(transport):
+            mine = [c for c in inputs if transport.group.rank in c.ranks]
+            own = {
+                c.name: transport.allocate(101).copy_(torch.tensor(gradients[c.part])) for c in mine
+            }
+            report = StepReport(losses={c.name: ({"total": c.part / 3}, 0.0) for c in mine})
+            step = kind(transport, Mean(), size=101, parameters=100, voting=False)
+            step.prepare(block)
+            step.begin(0, inputs, own)
+            update = complete(step.run(report))
+            values = None if update is None else update.tolist()
+            return (values, report.totals, report.rejected, report.skipped), report.gram
+
+        with local_group("shared_memory", 3) as transports:
+            outcomes, grams = zip(*together(reduce, transports), strict=True)
+        return outcomes, sum(gram for gram in grams if gram is not None)
+
+    (found, gram), (expected, expected_gram) = (
+        results(GatheredMean),
+        results(direct.DirectAllReduce),
+    )
+    assert found == expected
+    assert found[0][2] == tuple(map(str, spoilt))
+    np.testing.assert_allclose(gram, expected_gram, atol=1e-3)

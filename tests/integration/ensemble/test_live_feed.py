@@ -1,0 +1,46 @@
+"""A member's helper delivers every output in order, and then serves the next member."""
+
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from workflow.ensemble import live_feed
+from workflow.streams.status import OVER
+from workflow.types import StreamState
+from workflow.utils.processes import python_environment
+
+MEMBER = """
+import billow, numpy
+for path, cells, outputs in ("small.sst", 8, 70), ("large.sst", 2**18, 5):
+    with billow.Writer(path) as writer:
+        for step in range(outputs):
+            writer.write(step, {"u": numpy.full(cells, step, "f8")})
+"""
+
+
+@pytest.fixture
+def helpers(monkeypatch):
+    started, start = [], live_feed.HelperProcess
+
+    def recording(*arguments, **options):
+        started.append(start(*arguments, **options))
+        return started[-1]
+
+    monkeypatch.setattr(live_feed, "HelperProcess", recording)
+    return started
+
+
+def test_one_helper_reads_small_and_large_members(tmp_path, helpers):
+    with subprocess.Popen([sys.executable, "-c", MEMBER], cwd=tmp_path, env=python_environment()):
+        for name, count in ("small.sst", 70), ("large.sst", 5):
+            outputs = []
+            with closing(live_feed.LiveFeed(tmp_path / name, name=name, deadline_s=60)) as feed:
+                while feed.state() not in OVER:
+                    outputs += filter(None, [feed.poll()])
+            assert feed.state() is StreamState.ENDED
+            variables = [array for output in outputs for array in output.content.variables.values()]
+            assert [set(array.blocks[0][1]) for array in variables] == [{i} for i in range(count)]
+    live_feed.close_idle_helpers()
+    assert [helper.has_exited() for helper in helpers] == [True]
