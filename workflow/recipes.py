@@ -6,7 +6,6 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -43,27 +42,6 @@ def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
     return bool(normaliser.by_channel(name))
 
 
-class GatheredArray(np.ndarray[Any, Any]):
-    """Memory that belongs to one batch, so that a model can use it without a copy.
-
-    Attributes:
-        restore: Gathers the values into the given array again.
-        lent: Whether a model may have changed the values.
-        finite: Whether they are known to have no invalid cells.
-    """
-
-    restore: Callable[[Array], object]
-    lent = False
-    finite = False
-
-    def lend(self) -> Array:
-        """Return a writable view. The values are gathered again if they were lent before."""
-        if self.lent:
-            self.restore(self)
-        self.lent = True
-        return np.asarray(self)
-
-
 @dataclass(frozen=True)
 class RawSamples:
     """Samples as replay keeps them, and the means to normalise them.
@@ -85,17 +63,6 @@ class RawSamples:
             name: allocate(array.shape, np.float32 if array.dtype == np.float64 else array.dtype)
             for name, array in without_context(self.arrays).items()
         }
-
-    def lendable_buffers(self) -> dict[str, Array]:
-        """Return `buffers` that a learner passes to its model without copying them."""
-        buffers: dict[str, Any] = self.buffers(GatheredArray)
-        for name, buffer in buffers.items():
-            buffer.restore = partial(self._restore, name)
-            buffer.finite = not stored.count_non_finite(self.arrays[name])
-        return buffers
-
-    def _restore(self, name: str, buffer: Array) -> None:
-        self.gather({name: buffer})
 
     def gather(self, out: dict[str, Array] | None = None) -> dict[str, Array]:
         """Fill `out`, or new arrays, with the normalised samples. Any context is added.
@@ -183,7 +150,7 @@ class BatchRecipe(Deferred):
         return replace(self.batch, arrays=self.samples.gather(out), digest="")
 
     def apply(self, method: Callable[[Any], Any]) -> Any:
-        return method(self.gather(self.samples.lendable_buffers()))
+        return method(self.gather())
 
 
 class LazyWindows(Mapping[str, dict[str, Array]]):

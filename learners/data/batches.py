@@ -4,16 +4,40 @@ Small samples arrive as a finished `Batch`. Large ones arrive as a `BatchRecipe`
 frames for the learner to gather and normalise.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 
 from learners.data.prefetch import arrays_of, prefetcher
 from workflow.ragged import is_ragged
-from workflow.recipes import BatchRecipe
-from workflow.types import Batch
+from workflow.recipes import BatchRecipe, RawSamples
+from workflow.stored import count_non_finite
+from workflow.types import Array, Batch
+
+
+class GatheredArray(np.ndarray[Any, Any]):
+    """Memory that belongs to one batch, so that a model can use it without a copy.
+
+    Attributes:
+        restore: Gathers the values into the given array again.
+        lent: Whether a model may have changed the values.
+        finite: Whether they are known to have no invalid cells.
+    """
+
+    restore: Callable[[Array], object]
+    lent = False
+    finite = False
+
+    def lend(self) -> Array:
+        """Return a writable view. The values are gathered again if they were lent before."""
+        if self.lent:
+            self.restore(self)
+        self.lent = True
+        return np.asarray(self)
 
 
 def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterator[Batch]:
@@ -52,4 +76,12 @@ def _submit(
     if isinstance(item, Batch):
         return thread.submit(lambda: item)
     # Allocate in the calling thread, whose heap holds the memory of earlier batches.
-    return thread.submit(item.gather, item.samples.lendable_buffers())
+    buffers: dict[str, Any] = item.samples.buffers(GatheredArray)
+    for name, buffer in buffers.items():
+        buffer.restore = partial(_restore, item.samples, name)
+        buffer.finite = not count_non_finite(item.samples.arrays[name])
+    return thread.submit(item.gather, buffers)
+
+
+def _restore(samples: RawSamples, name: str, buffer: Array) -> None:
+    samples.gather({name: buffer})

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
+from learners.data.batches import GatheredArray
 from learners.data.prefetch import DeviceCopy
 from workflow.errors import DataError
 from workflow.model_abilities import ModelAttributes
-from workflow.recipes import GatheredArray
 from workflow.types import Array
 from workflow.windows.steps import INPUT, TARGET
 

@@ -198,9 +198,12 @@ class Worker:
     # ------------------------------------------------------------ the group
 
     def warm_up(self, example: Any) -> None:
-        """Pay for the first backward pass, and any compilation, before peers have to wait."""
+        """Pay for the first backward pass, and any compilation, before peers have to wait.
+
+        The micro-batch may come in a list, which leaves gathering it to the learner: one copy less.
+        """
         try:
-            self.try_gradient(example)
+            self.try_gradient(example[0] if isinstance(example, list) else example)
         except Exception as e:  # any other error recurs, and is reported, in a block
             if is_device_error(f"{type(e).__name__}: {e}"):
                 raise

@@ -47,6 +47,11 @@ def train(tmp_path, monkeypatch):
     return train
 
 
+@pytest.fixture(autouse=True)
+def snapshots_by_count(monkeypatch):
+    monkeypatch.setattr("workflow.training.replay.replay_shards.SPACING_S", 0.0)
+
+
 def test_a_shard_receives_its_references_again_before_ray_has_many_records(train, monkeypatch):
     """Ray keeps a record for each return of a reference, until it is an argument again."""
     records, most, state = Counter(), [0], Shard.state

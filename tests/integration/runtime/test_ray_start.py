@@ -42,7 +42,7 @@ assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 assert ray._raylet.get_authentication_mode() == ray._raylet.AuthenticationMode.TOKEN
 assert not [c for c in psutil.Process().children() if "dashboard.py" in " ".join(c.cmdline())]
-(agent,) = (c for c in psutil.Process().children(recursive=True) if "Dashboard" in c.name())
+(agent,) = (c for c in psutil.Process().children(recursive=True) if "--minimal" in c.cmdline())
 assert not [region for region in agent.memory_maps() if "aiohttp" in region.path]
 ray.shutdown()
 """

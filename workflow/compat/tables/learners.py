@@ -30,7 +30,6 @@ MODULES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
-    "learners.data.batches:GatheredArray": "workflow.recipes:GatheredArray",
     "learners.autoencoder:drawn": "sample_latent",
     "learners.autoencoder:placed": "resolve_device",
     "learners.environment:repeatable": "deterministic_torch",

@@ -33,7 +33,7 @@ from workflow.errors import (
     StartRefused,
 )
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo, RefList
 from workflow.training.membership.error_reproducer import ErrorReproducer
 from workflow.training.membership.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.membership.learner_member import LearnerMember as LearnerMember
@@ -517,7 +517,7 @@ class LearnerGroup(LearnerRegistry):
             self._warm_up(member)
 
     def _warm_up(self, member: LearnerMember) -> None:
-        call = self._executor.call(member.node, "warm_up", self.example)
+        call = self._executor.call(member.node, "warm_up", RefList([self.example]))
         member.behind = self._dispatcher.expect(
             call,
             lambda _: self._on_warmed_up(member),
