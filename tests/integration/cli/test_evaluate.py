@@ -90,7 +90,7 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     assert main(["evaluate", str(run.folder), "--plain"]) == 0
     said = capsys.readouterr().out
     assert all(text in said for text in ("By quantity", "linear model", "sampling floor"))
-    (report,) = folder.glob("evaluation-*/evaluation.md")
+    (report,) = run.folder.glob("evaluation-*/evaluation.md")
     assert "| vortex layer 2" in report.read_text()  # a reflection in z leaves the flow as it is
 
     assert main(["export", str(run.folder), "--out", str(run.folder / "m.safetensors")]) == 0
