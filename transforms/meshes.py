@@ -38,12 +38,15 @@ def channels(frame: Frame, path: str, *, exact: bool = False) -> Array:
     Axes before those of the grid, such as azimuthal modes, become channels. A complex component
     gives its real part, then its imaginary part.
     """
-    return stack(frame, [path], exact=exact)
+    return _converted([_part(frame, path)], exact=exact)
 
 
 def stack(frame: Frame, records: Sequence[str], *, exact: bool = False) -> Array:
     """Return a new array (channels, *grid) of the records; ConfigError if their grids differ."""
-    found = parts(frame, records)
+    return _converted(parts(frame, records), exact=exact)
+
+
+def _converted(found: Sequence[Part], *, exact: bool) -> Array:
     return _joined(found, np.float64 if exact and not all(map(_is_single, found)) else np.float32)
 
 

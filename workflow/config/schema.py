@@ -52,7 +52,11 @@ class TransformsConfig(ConfigSection):
 
     KEY = "transforms"
 
-    count: SmallCount = Field(2, description="Number of transform actors.")
+    count: SmallCount = Field(
+        2,
+        description="Number of transform actors. For files whose iterations are one box of less "
+        "than 128 KiB, the default is 1.",
+    )
     chain: Annotated[list[PlugIn], Field(min_length=1)] = Field(
         description="Transform plug-ins, applied to each frame in order."
     )
@@ -73,7 +77,9 @@ class TransformsConfig(ConfigSection):
         "transforms, the default is a `ChannelNormaliser`, and `null` keeps the raw values.",
     )
     prefetch: Count = Field(
-        4, description="Number of transformed iterations that may wait for the replay buffer."
+        4,
+        description="Number of transformed iterations that may wait for the replay buffer. For "
+        "such small files, the default is 32.",
     )
     timeout_s: Seconds = Field(
         20.0, description="Seconds before an unresponsive transform actor is replaced."
