@@ -7,6 +7,7 @@ without preventing the next. The weights need only one live learner and the disk
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -16,7 +17,7 @@ from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
-from workflow.errors import BillowError
+from workflow.errors import BillowError, MachineLimit
 from workflow.protocols import LAST_STEP
 from workflow.runtime.dispatcher import TURN_S
 from workflow.runtime.executor import InlineExecutor, RefList
@@ -27,6 +28,7 @@ log = logging.getLogger(__name__)
 
 SETTLE_S = 30.0  # for pending calls after an error
 LATE_S = 2.0  # for the other learners, once half of them have answered
+ROOM_S = 2.0  # for Ray to notice that its full spill folder was diverted, and to spill again
 ATTEMPTS = 3  # to get weights that the majority confirms
 
 # After an error in one of these methods, or in handling its result, a state may be half changed.
@@ -146,6 +148,7 @@ class _Collector:
     def __init__(self, run: RunContext, *, tolerant: bool) -> None:
         self._run = run
         self._tolerant = tolerant
+        self._waited_for_room = False
 
     def collect(self) -> tuple[Mapping[str, Array], Any] | None:
         """Return a learner's state and its reference, or None if no learner has a healthy one."""
@@ -175,7 +178,11 @@ class _Collector:
         majority: list[str] = []
 
         def failed(error: BillowError) -> None:
-            learners.lose(source.node, error)
+            if isinstance(error, MachineLimit) and not self._waited_for_room:
+                self._waited_for_room = True
+                time.sleep(ROOM_S)
+            else:
+                learners.lose(source.node, error)
 
         run.dispatcher.expect(call, states.append, failed)
         learners.agreed(majority.append)
