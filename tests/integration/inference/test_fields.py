@@ -30,6 +30,7 @@ from tests.integration.inference.cases import (
 from workflow import stored
 from workflow.cli.app import main
 from workflow.inference.pool import ActorPool
+from workflow.inference.run import Summary
 from workflow.inference.source import IterationQueue, Source
 from workflow.state.checkpoint import list_checkpoints
 from workflow.utils.processes import python_environment
@@ -112,7 +113,9 @@ def test_the_released_layout_is_kept(expected):
             assert (new[name].shape, new[name].dtype) == (array.shape, array.dtype)
 
 
-def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsys):
+def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsys, monkeypatch):
+    full_report = Summary.text  # which has the traffic that actors would get
+    monkeypatch.setattr(Summary, "text", lambda summary, **_: full_report(summary))
     fields = waves(6)
     fields[5]["u"][:, 8:16] = wave(8)[:, 8:16]  # ordinary values at the wrong time
     steps = infer(
@@ -123,7 +126,7 @@ def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsy
     report = capsys.readouterr().out
     assert "(iteration 25, box 1)" in report
     constant_row, mask, window = 8 * 4, 32 // 8, 2 * 32 * 4
-    assert f"{15 * (constant_row - mask)} by sparse changes, {12 * window:,} by" in report
+    assert f"{15 * (constant_row - mask)} by sending only changes, {12 * window:,} by" in report
 
 
 def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
