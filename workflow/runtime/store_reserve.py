@@ -7,6 +7,7 @@ then, the writer crashes. With a reserve, the run notices in time and can still 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +23,7 @@ class StoreReserve:
 
     def __init__(self, raylet_pid: int) -> None:
         self._file: Path | None = None
-        self._used = self._allocated = 0  # offsets; Ray fills the store from its beginning
+        self._used = 0  # an offset; Ray fills the store from its beginning
         self._renewals = 0
         self._growing = False
         with suppress(OSError):
@@ -37,6 +38,7 @@ class StoreReserve:
             return True
         try:
             with self._file.open("r+b", buffering=0) as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # or another process renews it now
                 self._extend(file.fileno())
         except OSError as e:
             return e.errno != errno.ENOSPC
@@ -57,7 +59,11 @@ class StoreReserve:
                     self._growing = True
         self._renewals += 1
         wanted = min(size, self._used + RESERVE_BYTES)
-        start = max(self._allocated, self._used)
+        # A page that is allocated twice counts as written. So all processes that watch this store
+        # allocate it without gaps, and continue at the size that it has on the file system.
+        start = os.fstat(store).st_blocks * 512
+        if start < self._used:  # Ray has overtaken the reserve
+            os.posix_fallocate(store, 0, self._used)
+            start = os.fstat(store).st_blocks * 512
         if wanted > start:
             os.posix_fallocate(store, start, wanted - start)
-            self._allocated = wanted
