@@ -197,7 +197,7 @@ name, folder = f"{os.environ['BILLOW_MEMBER']}-{os.environ['BILLOW_ATTEMPT']}", 
 while len(os.listdir(folder)) < 8:  # all must run at once
     time.sleep(0.2)
 with billow.Writer() as writer:
-    for step in range(12):
+    for step in range(80):  # more than are read ahead, so the member keeps its CPU
         writer.write(step, {"u": np.sin(np.arange(16.0) - writer.parameters["speed"] * step)})
         while step == 4 and not (folder / "../go").exists():
             time.sleep(0.2)
@@ -231,7 +231,8 @@ def test_eight_members_and_learners_on_gpus_outlive_a_node(site):
     members = {"command": ["python", "member.py"], "concurrency": 8, "design": "grid"}
     members["parameters"] = {"speed": [0.1 * i for i in range(1, 9)]}
     (site.cwd / "waves.yaml").write_text(yaml.safe_dump({"source": {"ensemble": members}}) + WAVES)
-    folder, _ = submit(site, "waves.yaml", "--nodes", 2, "--gpus", 4, "--no-check")
+    options = ["--nodes", 2, "--gpus", 4, "--no-check", "replay.batches_per_sample=0.5"]
+    folder, _ = submit(site, "waves.yaml", *options)
     wait_for(lambda: any(len(group["devices"]) == 2 for group in events(folder, "reduce/group")), 1)
     assert sorted(file.read_text() for file in started.iterdir()) == 4 * ["n1 ''"] + 4 * ["n2 ''"]
     steps = site.run("login", "squeue", "--steps", "--noheader", "--format=%j %N").splitlines()
@@ -245,7 +246,7 @@ def test_eight_members_and_learners_on_gpus_outlive_a_node(site):
     site.run("login", "scontrol", "update", "nodename=n2", "state=down", "reason=power")
     (site.cwd / "go").touch()
     summary = finish(folder)
-    assert (summary["iterations"], summary["weights_agree"]) == (8 * 12, True)
+    assert (summary["iterations"], summary["weights_agree"]) == (8 * 80, True)
     assert '"ensemble/queued"' in (folder / "journal/ensemble.jsonl").read_text()
     assert_nothing_left(site, ["n1"])
 
