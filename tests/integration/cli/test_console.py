@@ -113,7 +113,8 @@ def test_warnings_of_actors_and_members_reach_the_terminal_and_the_summary():
         assert terminal.process.wait() == 0, terminal.screen()
     above = terminal.screen().rpartition("\nstatus ")[0]
     kept = "\n".join(billow.load_run(FOLDER).summary["warnings"])
-    for pattern in (r"transform-0: from the solver", "learner-0: .*from the network", "alpha != 2"):
+    solver = r"transform-\d: from the solver"  # each member has an actor, and any may be first
+    for pattern in (solver, "learner-0: .*from the network", "alpha != 2"):
         assert re.search(pattern, above)
         assert re.search(pattern, kept)
     assert above.count("from the solver") == 1
