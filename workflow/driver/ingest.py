@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from workflow.config.loader import Config
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
@@ -14,6 +15,7 @@ from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.members import MemberIngest
 from workflow.ingest.ordered import OrderedStages
 from workflow.runtime.dispatcher import DriverContext
+from workflow.training.replay.pacing import make_pacing
 from workflow.transform_abilities import NormalisesByChannel, supports
 
 
@@ -39,6 +41,7 @@ def build_ingest(
             merged=source.stream,
             source=config.source,
             inline=inline,
+            backlog=_allows_backlog(config),
         )
     else:
         coordinator = partial(IngestCoordinator, start=actors.transform)
@@ -59,6 +62,12 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
     )
+
+
+def _allows_backlog(config: Config) -> bool:
+    """Return whether neither the design nor the training rate depends on how many outputs wait."""
+    assert config.source.ensemble is not None
+    return not (config.source.ensemble.is_steered or make_pacing(config).most)
 
 
 def _count_actors(plan: Plan, source: Source, *, inline: bool) -> int:

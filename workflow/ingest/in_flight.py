@@ -37,7 +37,7 @@ from workflow.utils.progressions import Progressions
 OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 
-SHARED_CALL_BYTES = 2**23  # larger outputs get a call each, which frees the reader's buffer
+SHARED_CALL_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
 
 Hosts = Mapping[str, str | None]  # reader -> its machine
 
@@ -172,10 +172,10 @@ class InFlight:
             if iteration.position > position
         )
 
-    def has_room(self) -> bool:
-        """Return whether the prefetch limit allows reading another iteration."""
+    def has_room(self, factor: int = 1) -> bool:
+        """Return whether this multiple of the prefetch limit allows reading another iteration."""
         in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
-        return len(self.ready) + in_progress < self._prefetch
+        return len(self.ready) + in_progress < factor * self._prefetch
 
     def sole_reader_limit(self) -> int:
         """Return how many iterations a sole reader may process without an assignment."""

@@ -31,9 +31,11 @@ from workflow.ingest.messages import (
 from workflow.ingest.readers import ReaderState
 from workflow.runtime.dispatcher import STARTUP_S, DriverContext
 from workflow.runtime.executor import ActorFuture
+from workflow.stored import LARGE_BYTES
 from workflow.types import StreamState
 
 WAIT_S = 0.05  # for which an actor polls its feeds in one call
+MAX_BACKLOG = 128  # times `transforms.prefetch`
 NOT_REPEATED = "its member did not repeat it"
 
 
@@ -54,6 +56,8 @@ class MemberIngest(IngestCoordinator):
         merged: The ensemble's stream. Its feeds are opened in the actors from now on.
         source: The ensemble's timeout, and the number of outputs to hold of each member.
         inline: Whether the actors run in the driver's thread.
+        backlog: Whether more small outputs than the prefetch limit may wait for replay. Training
+            then continues while the processes of the next members start.
         **arguments: See `IngestCoordinator`.
     """
 
@@ -64,6 +68,7 @@ class MemberIngest(IngestCoordinator):
         merged: MemberStream,
         source: SourceConfig,
         inline: bool,
+        backlog: bool = False,
         **arguments: Any,
     ) -> None:
         super().__init__(driver, **arguments)
@@ -74,6 +79,7 @@ class MemberIngest(IngestCoordinator):
         self._actors_compute = merged.members.in_feeds  # rather than read other processes' output
         self._output_timeout_s = source.ensemble.timeout_s or math.inf
         self._wait_s = 0.0 if inline else WAIT_S  # the inline executor does the waiting
+        self._backlog = MAX_BACKLOG if backlog and not self._actors_compute else 1
         self._feeds: dict[int, RemoteFeed] = {}
         self._feed_numbers = itertools.count()
         self._published_at = time.monotonic()
@@ -178,7 +184,7 @@ class MemberIngest(IngestCoordinator):
 
     def _publish(self) -> None:
         """Number and assign new outputs, unless lost ones have to be repeated first."""
-        while not self._to_repeat and self.in_flight.has_room():
+        while not self._to_repeat and self.in_flight.has_room(self._backlog):
             published = self._merged.poll()
             if published is None:
                 return
@@ -188,6 +194,8 @@ class MemberIngest(IngestCoordinator):
         held: HeldOutput = published.output.content
         reader = self.readers[self._feeds[held.id.feed].actor]
         number = published.number
+        fitting = LARGE_BYTES // max(1, held.info.size_bytes)
+        self._backlog = max(1, min(self._backlog, fitting))
         self._published_at = time.monotonic()
         self.status.note_progress()
         self.status.set_state(StreamState.RUNNING, number)
