@@ -5,6 +5,7 @@ import numpy as np
 from numba import njit, types
 from numba.extending import intrinsic
 
+BLOCK = 1024  # values that stay in the first-level cache between the loops of `scan`
 SOURCE = types.Array(types.float32, 2, "C", readonly=True)
 SCALE = types.Array(types.float64, 1, "C", readonly=True)
 SIGNATURE = types.void(SOURCE, SCALE, SCALE, types.int64, types.float32[:, ::1])
@@ -45,9 +46,47 @@ def _add(context, total, term):
     return total(total, total), generate
 
 
+@njit
+def _extremes(values, fill, low, negated_high):
+    """Extend the extremes, and count the valid values. All lanes have the values' own width."""
+    infinity = values.dtype.type(np.inf)
+    one = values.dtype.type(1)
+    count = zero = values.dtype.type(0)
+    for i in range(len(values)):
+        value = values[i]
+        valid = (value == value) & (value != fill)
+        count = _add(count, one if valid else zero)
+        low = _minimum(low, value if valid else infinity)
+        negated_high = _minimum(negated_high, -value if valid else infinity)
+    return low, negated_high, int(count)
+
+
+@njit
+def _sums(values, fill, shift, all_valid):
+    total = squares = 0.0
+    for i in range(len(values)):
+        value = values[i]
+        valid = all_valid or (value == value) & (value != fill)
+        deviation = value - shift if valid else 0.0
+        total = _add(total, deviation)
+        squares = _add(squares, deviation * deviation)
+    return total, squares
+
+
+@njit
+def _convert(values, fill, scale, out):
+    nan = values.dtype.type(np.nan)
+    if scale == 1:  # needs no float64
+        for i in range(len(values)):
+            out[i] = nan if values[i] == fill else values[i]
+    else:
+        for i in range(len(values)):
+            out[i] = (nan if values[i] == fill else values[i]) * scale
+
+
 @njit(nogil=True, cache=True, error_model="numpy")
 def scan(values, fill, scale, out, shift):
-    """Measure (n,) values in one pass.
+    """Measure (n,) values, reading each from memory once.
 
     Args:
         values: float32 or float64.
@@ -60,20 +99,17 @@ def scan(values, fill, scale, out, shift):
         The extremes and the number of the values that are not NaN, and the sums of
         (value - shift) and of its square.
     """
-    nan = values.dtype.type(np.nan)
-    low = negated_high = infinity = values.dtype.type(np.inf)
+    low = negated_high = values.dtype.type(np.inf)
     total = squares = 0.0
     count = 0
-    for i in range(len(values)):
-        value = nan if values[i] == fill else values[i]
-        valid = value == value
+    for first in range(0, len(values), BLOCK):
+        block = values[first : first + BLOCK]
+        low, negated_high, valid = _extremes(block, fill, low, negated_high)
         count += valid
-        low = _minimum(low, value if valid else infinity)
-        negated_high = _minimum(negated_high, -value if valid else infinity)
         if out is not None:
-            out[i] = value * scale
-        else:
-            deviation = value - shift if valid else 0.0
-            total = _add(total, deviation)
-            squares = _add(squares, deviation * deviation)
+            _convert(block, fill, scale, out[first : first + BLOCK])
+        elif valid:
+            block_total, block_squares = _sums(block, fill, shift, valid == len(block))
+            total += block_total
+            squares += block_squares
     return low, -negated_high, count, total, squares
