@@ -34,6 +34,7 @@ HERE = "benchmarks.streaming.large_fields"
 OUTPUTS, WARM_UP, BOXES, PLANE = 40, 16, 8, (256, 256)
 SMALL, LARGE = 128, 1280  # planes of an output: 32 and 320 MiB
 BUDGET_MB = 4096
+SETTLE_S = 3.0  # for the system to free the object store of the previous run
 
 
 class Case(NamedTuple):
@@ -139,6 +140,7 @@ def data_gb(planes: int) -> float:
 @contextmanager
 def memory_taken() -> Iterator[list[float]]:
     """Yield a list whose item is the largest fall in available memory so far, in GB."""
+    time.sleep(SETTLE_S)
     first, taken, done = psutil.virtual_memory().available, [0.0], threading.Event()
 
     def watch() -> None:

@@ -18,6 +18,8 @@ from workflow.recipes import BatchRecipe, RawSamples
 from workflow.stored import count_non_finite
 from workflow.types import Array, Batch
 
+MAX_AHEAD_BYTES = 2**28  # on the CPU, preparing a larger batch early is not worth its memory
+
 
 class GatheredArray(np.ndarray[Any, Any]):
     """Memory that belongs to one batch, so that a model can use it without a copy.
@@ -60,6 +62,9 @@ def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterat
         return
     with ThreadPoolExecutor(max_workers=1) as thread:
         # No variable refers to a yielded batch, so its memory is free once the caller releases it.
+        if gpu is None and sum(a.nbytes for a in arrays_of(items[0]).values()) > MAX_AHEAD_BYTES:
+            yield from (_submit(thread, item, None).result() for item in items)
+            return
         pending = [_submit(thread, items[0], gpu)]
         for item in items[1:]:
             pending.append(_submit(thread, item, gpu))

@@ -1,6 +1,9 @@
 """Learners gather batches from recipes without sharing memory by accident."""
 
+from contextlib import closing
+
 import numpy as np
+import pytest
 import torch
 
 from learners.data.batches import gathered
@@ -27,3 +30,15 @@ def test_a_model_may_change_its_input_in_place():
         x = to_tensors(batch.arrays, {"x": None}, where="test", device=torch.device("cpu"))["x"]
         assert np.shares_memory(x.numpy(), batch.arrays["x"])
         assert x.mul_(2).mean() == 10
+
+
+@pytest.mark.parametrize(("limit_bytes", "prepared"), [(24, [0, 1]), (23, [0])])
+def test_only_small_batches_are_prepared_early(monkeypatch, limit_bytes, prepared):
+    monkeypatch.setattr("learners.data.batches.MAX_AHEAD_BYTES", limit_bytes)
+    items = [recipe(step) for step in range(3)]
+    assert [batch.arrays["x"].mean() for batch in gathered(items)] == [0, 1, 2]
+    steps = []
+    monkeypatch.setattr(BatchRecipe, "gather", lambda item, out: steps.append(item.step))
+    with closing(gathered(items)) as batches:
+        next(batches)
+    assert steps == prepared
