@@ -42,6 +42,9 @@ class GatheredMean(DirectAllReduce):
 
     def _gather_all(self, report: StepReport) -> Exchanges[dict[str, Array]]:
         """Exchange the losses and the gradients. Return the latter by name, in the step's order."""
+        if self._transport.group.size == 1:
+            report.totals = own_losses(self._inputs, report)
+            return {name: values.numpy() for name, values in self._own.items()}
         count = len(self._inputs)
         sent: Counter[int] = Counter()
         places = {}  # the sender of each gradient, and its part of that rank's message

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -50,7 +51,7 @@ class GlobalState:
 def _capture() -> Restore:
     state: Restore = {
         "random": partial(random.setstate, random.getstate()),
-        "numpy": partial(np.random.set_state, np.random.get_state(legacy=False)),
+        "numpy": partial(np.random.set_state, _numpy_state()),
         "errors": partial(np.seterr, **np.geterr()),
         "environment": partial(_set_environment, _environment()),
     }
@@ -60,6 +61,13 @@ def _capture() -> Restore:
         state["torch"] = partial(torch.set_rng_state, torch.get_rng_state())
         state["grad"] = partial(torch.set_grad_enabled, torch.is_grad_enabled())
         state["dtype"] = partial(torch.set_default_dtype, torch.get_default_dtype())
+    return state
+
+
+def _numpy_state() -> Any:
+    state: Any = np.random.get_state(legacy=False)
+    if state["bit_generator"] == "MT19937":  # NumPy restores a list 15 times as fast
+        state["state"]["key"] = state["state"]["key"].tolist()
     return state
 
 

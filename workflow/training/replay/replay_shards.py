@@ -20,6 +20,7 @@ from workflow.types import Array
 MAX_LOG = 2000  # insertions and batches between two snapshots
 OFTEN = 8  # snapshots while a shard of references receives as many samples as it holds
 SPACING_S = 1.0  # between them in a fast stream: Ray registers each reference of each snapshot
+REVISIT_EVERY = 4  # snapshots; see `ShardSupervisor.call`
 
 REPEAT_S = 0.2  # allowed for each of them when a replacement repeats them
 
@@ -61,6 +62,7 @@ class ShardSupervisor:
         self._capacity = capacity
         self._checkpointed = checkpointed
         self._snapshot: Any = None
+        self._snapshots = 0  # requested so far
         self._snapshot_at = -SPACING_S  # on the dispatcher's clock
         self._log: list[ShardCall] = []
         self._samples = self._calls = 0  # since the last snapshot was requested
@@ -80,7 +82,9 @@ class ShardSupervisor:
         """
         if self._snapshot_due():
             self._snapshot_at = self._driver.dispatcher.now()
-            if self._by_reference and self._snapshot is not None:
+            self._snapshots += 1
+            is_revisit_due = self._snapshots % REVISIT_EVERY == 0
+            if self._by_reference and self._snapshot is not None and is_revisit_due:
                 self._driver.executor.call(self.node, "revisit", self._snapshot)
             call.snapshot = self._driver.executor.call(self.node, "state").reference
             self._samples = self._calls = 0
