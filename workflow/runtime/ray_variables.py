@@ -12,6 +12,10 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
     # The head would keep the last 100,000 calls for a dashboard that is not running.
     "RAY_task_events_report_interval_ms": "0",
     "RAY_task_events_max_num_task_in_gcs": "1000",  # a driver that joins later still reports
+    "RAY_event_stats": "0",  # timings of every handler, for Ray's debug logs
+    # The raylet often connects to its own store too early, and would then pause for a second.
+    "RAY_raylet_client_connect_timeout_milliseconds": "100",
+    "RAY_raylet_client_num_connect_attempts": "100",
     "RAY_prestart_worker_first_driver": "0",  # or each core imports Python from the file system
     "RAY_max_io_workers": "2",  # that spill, and as many that restore; each takes 100 MB
     "RAY_worker_register_timeout_seconds": str(START_S),
