@@ -60,7 +60,7 @@ def _continuation(
         overrides.append(f"limits.max_steps={2 * steps}")
     if summary["reason"].startswith("validation.patience"):
         overrides.append(f"validation.patience={2 * summary['best']['stale']}")
-    if summary["status"] == "ended":
+    if summary["status"] == "ended" or (overrides and summary.get("stream_state") == "ended"):
         if config.source.contact is not None and config.source.stream.engine == "sst":
             return None  # it would wait for another simulation
         overrides.append(f"limits.steps_after_end={config.limits.steps_after_end + steps}")

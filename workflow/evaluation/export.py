@@ -5,6 +5,7 @@ The work on the network is done by `learners.deploy`, which is loaded by dotted 
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -20,6 +21,8 @@ from workflow.types import Array
 from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
 from workflow.windows.steps import single_step
+
+log = logging.getLogger(__name__)
 
 CONTENTS = "learners.surrogate:contents"
 PLAIN = "learners.surrogate:export"
@@ -68,12 +71,6 @@ class ExportOptions:
 
     def for_file(self, out: Path) -> ExportOptions:
         """Return the options with their format set; raise ConfigError if `out` contradicts it."""
-        if out.suffix.lower() in PICKLES:
-            raise ConfigError(
-                f"--out {out}: Billow writes safetensors or ONNX, which torch.load cannot read. "
-                f"Name the file {out.with_suffix('.safetensors')}. billow.load_model(FILE).network "
-                "is then the torch.nn.Module, with its state_dict()."
-            )
         named = next((name for name in FORMATS if out.suffix.lower() == f".{name}"), None)
         chosen = self.format or named or ("onnx" if self.quantize or self.method else FORMATS[0])
         if named not in (None, chosen):
@@ -100,6 +97,13 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
         ConfigError: The model cannot be exported as requested, or `out` cannot be written.
     """
     options = options.for_file(check_new_path(out))
+    if Path(out).suffix.lower() in PICKLES:
+        log.warning(
+            "%s will have the format %s, which torch.load cannot read. For a .safetensors file, "
+            "billow.load_model(FILE).network is the torch.nn.Module.",
+            out,
+            options.format,
+        )
     checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.encodes or options.skip_blocks:

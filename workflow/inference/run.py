@@ -102,7 +102,10 @@ class Summary:
             f"{c['iterations']} iterations written, with results for {c['boxes']} boxes",
             f"back-pressure: blocks skipped in {c['skipping']} iterations, "
             f"{c['dropped']} iterations dropped",
-            *(f"{n} boxes not scored: {reason}" for reason, n in self.reasons.most_common(3)),
+            *(
+                f"{n} {'box' if n == 1 else 'boxes'} not scored: {reason}"
+                for reason, n in self.reasons.most_common(3)
+            ),
         ]
         if with_actors:
             lines.append(

@@ -182,7 +182,7 @@ class RestartBudget:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
         if why in DELIBERATE:
             return
-        log.warning("%s was lost: %s", name, why)
+        log.warning("%s was lost: %s", name, why.removeprefix(f"{name}: "))
         self.by_node[name] = self.by_node.get(name, 0) + 1
         now = self.clock()
         progress = self.progress()

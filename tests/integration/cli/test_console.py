@@ -120,6 +120,20 @@ def test_warnings_of_actors_and_members_reach_the_terminal_and_the_summary():
     assert above.count("from the solver") == 1
 
 
+def test_an_export_named_pt_names_its_format_and_loads(caplog):
+    assert main([*RUN, "--inline"]) == 0
+    assert main(["export", FOLDER, "--out", "model.pt"]) == 0
+    assert caplog.text.count("safetensors, which torch.load cannot read") == 1
+    assert billow.load_model("model.pt", trust="newcomer").network[0].in_channels == 1
+
+
+def test_a_run_whose_data_ends_at_its_step_limit_can_train_on(capsys):
+    steps = billow.run("my.yaml", out="whole", inline=True).summary["training_steps"]
+    assert main([*RUN, "--inline", f"limits.max_steps={steps}"]) == 0
+    assert main(commands(final_block(capsys.readouterr().out))["train on"]) == 0
+    assert billow.load_run(FOLDER).summary["training_steps"] == 2 * steps
+
+
 def test_the_commands_of_a_finished_run_work_and_a_plain_resume_simulates_nothing(capsys):
     assert main([*RUN, "--inline"]) == 0
     block = final_block(capsys.readouterr().out)
@@ -203,7 +217,6 @@ def test_check_accepts_other_spellings_and_shows_the_measured_shapes(capsys):
         ("run my.yaml --batch-size 4", "replay.batch_size"),
         ("run my.yaml --resume first", "billow run --resume first"),
         ("run configs/khi-laptop.yaml", "init --example khi-laptop"),
-        ("export first --out model.pt", "model.safetensors"),
     ],
 )
 def test_a_mistake_in_the_command_names_the_right_form(line, advice, capsys):
