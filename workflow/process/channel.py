@@ -182,7 +182,8 @@ class SharedMemoryChannel:
         self._buffers: dict[int, SharedMemoryBuffer] = {}  # by number
         self._free: list[int] = []  # local buffers available for reuse
         # `prepare_result` has its own buffers, so that small messages do not occupy large ones.
-        self._is_result_free: dict[int, bool] = {}  # by number
+        self._free_results: list[int] = []
+        self._results: set[int] = set()
         self._result_bytes = 0  # the size of the arrays in its largest result
         self._maps: dict[int, mmap.mmap] = {}  # the peer's buffers
         self._released: list[int] = []  # the peer's buffers that are no longer referenced
@@ -206,11 +207,14 @@ class SharedMemoryChannel:
 
         There is room for as many of them as in the largest earlier result.
         """
-        free = (self._buffers[number] for number, free in self._is_result_free.items() if free)
+        free = (self._buffers[number] for number in self._free_results)
         packed = next((buffer for buffer in free if not buffer.has_arrays()), None)
-        packed = packed or SharedMemoryBuffer()
-        self._buffers[packed.number] = packed
-        self._is_result_free[packed.number] = False
+        if packed is None:
+            packed = SharedMemoryBuffer()
+            self._buffers[packed.number] = packed
+            self._results.add(packed.number)
+        else:
+            self._free_results.remove(packed.number)
         packed.pack_result(make, self._result_bytes)
         self._result_bytes = max(self._result_bytes, packed.array_bytes)
         return packed
@@ -225,8 +229,8 @@ class SharedMemoryChannel:
         self._mark_free(packed.number)
 
     def _mark_free(self, number: int) -> None:
-        if number in self._is_result_free:
-            self._is_result_free[number] = True
+        if number in self._results:
+            self._free_results.append(number)
         else:
             self._free.append(number)
 

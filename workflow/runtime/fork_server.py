@@ -9,7 +9,6 @@ the actors continue, and new ones start as ordinary processes.
 from __future__ import annotations
 
 import json
-import os
 import signal
 import socket
 import subprocess
@@ -35,7 +34,6 @@ SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
 KERNELS = "workflow.kernels"
-GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
 
 _servers: dict[str, str] = {}  # the malloc settings of each running one, by address
@@ -73,7 +71,7 @@ def _expects_large_fields(config: Config) -> bool:
 
 def modules_for(config: Config) -> Sequence[str]:
     """Return the modules of shards and learners. With GPUs, each learner imports its PyTorch."""
-    if gpus.listed() or any(map(os.path.exists, GPU_DEVICES)):
+    if gpus.may_exist():
         return SHARDS
     built_in = str(config.learners.optimizer.get("use")).startswith("learners.optimizers:")
     if built_in and config.learners.schedule is None:

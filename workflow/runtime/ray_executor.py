@@ -138,7 +138,7 @@ class _Actor:
         self,
         factory: Callable[..., Any],
         arguments: Mapping[str, Any],
-        measured: str = "",
+        measured: bool = False,
         excluded: Collection[tuple[str, str]] = (),
         name: str = "",
         folder: Path | None = None,
@@ -158,7 +158,7 @@ class _Actor:
             raise
         resume_collection()
         self._heap = _Heap()
-        self._meter = _Meter(measured) if measured else None
+        self._meter = _Meter(name) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather`
 
     def about(self) -> ProcessInfo:
@@ -550,7 +550,7 @@ class RayExecutor:
         ).remote(
             PausingCollection(factory),
             dict(arguments),
-            "" if self._alone else name,
+            not self._alone,
             self._excluded,
             name,
             self._folder,

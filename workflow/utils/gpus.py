@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 ORDINAL = "GPU_DEVICE_ORDINAL"
+DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # of NVIDIA, AMD and WSL
 RESERVED = "BILLOW_RESERVED_GPUS"  # set in an actor for which Ray has reserved GPUs
 
 
@@ -41,3 +42,8 @@ def share(ids: Sequence[str], rank: int, ranks: int) -> list[str]:
 
 def _split(text: str) -> list[str]:
     return [one for one in text.split(",") if one not in ("", "-1", "NoDevFiles")]
+
+
+def may_exist() -> bool:
+    """Return whether this machine seems to have a GPU, without loading its driver."""
+    return bool(listed()) or any(map(os.path.exists, DEVICES))

@@ -12,6 +12,7 @@ import os
 import re
 import time
 import warnings
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -58,7 +59,7 @@ class RepeatLimiter:
         return True
 
 
-class WarningHandler(logging.Handler):
+class WarningHandler(logging.Handler, ABC):
     """Passes logged warnings and errors, and those of `warnings.warn`, to `keep`."""
 
     def __init__(self) -> None:
@@ -66,9 +67,9 @@ class WarningHandler(logging.Handler):
         self._limiter = RepeatLimiter()
         self._show = warnings.showwarning
 
+    @abstractmethod
     def keep(self, text: str) -> bool:
         """Handle a warning, and return whether another process will show it."""
-        raise NotImplementedError
 
     def install(self) -> None:
         """Begin to receive this process's warnings."""
