@@ -92,6 +92,7 @@ class _Cells:
     def __init__(self, values: Array, axes: int) -> None:
         self.values = values
         self.changed = False
+        self._may_write = False
         self._leading = values.shape[: values.ndim - axes] if 0 < axes < values.ndim else ()
         self.fills: list[float] = []
         self._outlier = 0.0
@@ -101,10 +102,10 @@ class _Cells:
         self._low, self._high, self._invalid = scans.extremes(self.values.real)
 
     def _remove(self, where: tuple[int, ...], cells: Array) -> None:
-        if not self.changed:
+        if not self._may_write:
             dtype = np.result_type(self.values.dtype, np.float32)
             self.values = self.values.astype(dtype)
-            self.changed = True
+            self.changed = self._may_write = True
         self.values[where][cells] = COMPLEX_NAN if self.values.dtype.kind == "c" else np.nan
         if not where:  # otherwise `mask` does so, after the last channel
             self._measure()
@@ -112,6 +113,7 @@ class _Cells:
     def _replace(self, masked: _Masked) -> None:
         self.values = masked.values
         self.changed = True
+        self._may_write = False  # it was converted as final
         self._low, self._high, self._invalid = masked.rest
 
     def mask(self, fill_value: float | None, detect: bool) -> None:
@@ -185,7 +187,7 @@ class _Cells:
 
 def _without(values: Array, value: float) -> _Masked:
     out = np.empty(values.shape, np.result_type(values.dtype, np.float32))
-    return _Masked(out, scans.convert(values, out, fill=value))
+    return _Masked(out, scans.convert(values, out, fill=value, final=True))
 
 
 def _without_fill(values: Array, value: float, sample: Array) -> _Masked | None:

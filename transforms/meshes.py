@@ -54,7 +54,7 @@ def _converted(found: Sequence[Part], *, exact: bool) -> Array:
 def narrowed(found: Sequence[Part]) -> Array:
     """Join parts in SI units as float32, or as float64 if a channel would lose its signal.
 
-    A single part that needs no conversion is returned as it is.
+    A single part that needs no conversion is returned as it is. The result must not be changed.
     """
     first, si = found[0]
     if len(found) == 1 and first.dtype == np.float32 and si == 1:
@@ -70,7 +70,7 @@ def narrowed(found: Sequence[Part]) -> Array:
 
 def _narrow(channel: Array, si: float, out: Array) -> bool:
     """Write a channel in SI units to float32, and return whether that keeps its signal."""
-    found = scans.convert(channel, out, scale=si)
+    found = scans.convert(channel, out, scale=si, final=True)
     low, high = sorted([found.low * si, found.high * si])
     size = max(-low, high)
     if SINGLE_RANGE[0] < size < SINGLE_RANGE[1] and high - low >= SINGLE_SPREAD * size:

@@ -62,11 +62,11 @@ def _extremes(values, fill, low, negated_high):
 
 
 @njit
-def _sums(values, fill, shift, all_valid):
+def _sums(values, shift, all_valid):
     total = squares = 0.0
     for i in range(len(values)):
         value = values[i]
-        valid = all_valid or (value == value) & (value != fill)
+        valid = all_valid or value == value
         deviation = value - shift if valid else 0.0
         total = _add(total, deviation)
         squares = _add(squares, deviation * deviation)
@@ -85,31 +85,38 @@ def _convert(values, fill, scale, out):
 
 
 @njit(nogil=True, cache=True, error_model="numpy")
-def scan(values, fill, scale, out, shift):
+def scan(values, fill, scale, out, shift, all_valid):
     """Measure (n,) values, reading each from memory once.
 
     Args:
         values: float32 or float64.
-        fill: A value of the same type that counts as NaN.
+        fill: A value of the same type that becomes NaN in `out`. Without `out`, it must be NaN.
         scale: The factor for `out`, applied in float64.
         out: Receives the scaled values, or None.
-        shift: The origin of the sums, which are computed only without `out`.
+        shift: The origin of the sums, or NaN to omit them.
+        all_valid: Whether no value is NaN or `fill`. The extremes are then omitted.
 
     Returns:
-        The extremes and the number of the values that are not NaN, and the sums of
-        (value - shift) and of its square.
+        The extremes and the number of the valid values, and the sums of (value - shift) and of its
+        square. The sums are those of `out`, if it is given.
     """
     low = negated_high = values.dtype.type(np.inf)
     total = squares = 0.0
     count = 0
     for first in range(0, len(values), BLOCK):
         block = values[first : first + BLOCK]
-        low, negated_high, valid = _extremes(block, fill, low, negated_high)
+        valid = len(block)
+        if not all_valid:
+            low, negated_high, valid = _extremes(block, fill, low, negated_high)
         count += valid
         if out is not None:
             _convert(block, fill, scale, out[first : first + BLOCK])
-        elif valid:
-            block_total, block_squares = _sums(block, fill, shift, valid == len(block))
-            total += block_total
-            squares += block_squares
+        if not valid or np.isnan(shift):
+            continue
+        if out is None:
+            sums = _sums(block, shift, valid == len(block))
+        else:
+            sums = _sums(out[first : first + BLOCK], shift, valid == len(block))
+        total += sums[0]
+        squares += sums[1]
     return low, -negated_high, count, total, squares

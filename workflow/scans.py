@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import math
+import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -69,7 +70,9 @@ def extremes(values: Array) -> Extremes:
     return Extremes(low, high, int(np.count_nonzero(np.isnan(values))))
 
 
-def convert(values: Array, out: Array, *, scale: float = 1.0, fill: float = math.nan) -> Extremes:
+def convert(
+    values: Array, out: Array, *, scale: float = 1.0, fill: float = math.nan, final: bool = False
+) -> Extremes:
     """Write `values * scale`, computed in float64, with NaN in place of `fill`.
 
     Args:
@@ -77,11 +80,15 @@ def convert(values: Array, out: Array, *, scale: float = 1.0, fill: float = math
         out: Floats of the same shape, in other memory.
         scale: The factor of the unit.
         fill: A value that marks invalid cells.
+        final: Whether `out` will not change. Within `once_for`, the same pass then measures it.
 
     Returns:
         The extremes of the other values, before scaling.
     """
     if _is_large(values) and _is_large(out):
+        results = _results.get()
+        if final and results and 0 < abs(scale) < math.inf:
+            return _convert_and_measure(_flat(values), out.reshape(-1), scale, fill, results)
         return _scan(values, fill=fill, scale=scale, out=out.reshape(-1))[0]
     np.multiply(values, scale, out=out, dtype=np.float64, casting="same_kind")
     if math.isnan(fill):
@@ -122,18 +129,44 @@ def _measured(values: Array) -> tuple[Extremes, Moments]:
 
 
 def _measure(values: Array) -> tuple[Extremes, Moments]:
-    sample = values[:: len(values) // SAMPLED | 1]
-    sample = np.sort(sample[np.isfinite(sample)])
-    mean = float(sample[len(sample) // 2]) if len(sample) else 0.0
-    for _ in range(2):  # sums about a poor estimate of the mean lose the variance
-        found, total, squares = _scan(values, shift=mean)
-        count = len(values) - found.invalid or math.nan
-        error = total / count
-        mean += error
-        variance = max(squares / count - error * error, 0.0)
-        if not math.isfinite(mean) or abs(error) <= MAX_SHIFT * math.sqrt(variance):
-            break
-    return found, Moments(mean, variance, found.invalid)
+    shift = _median(_sample(values))
+    found, estimate = _scan(values, shift=shift)
+    return found, _refined(values, estimate, shift)
+
+
+def _convert_and_measure(
+    values: Array, out: Array, scale: float, fill: float, results: Results
+) -> Extremes:
+    """Like `convert`, and add `out` to the results for as long as its memory exists."""
+
+    def converted(some: Array) -> Array:
+        return (some[some != fill].astype(np.float64) * scale).astype(out.dtype)
+
+    earlier = results.get(_place(values)) if math.isnan(fill) else None
+    known = earlier[0] if earlier and not earlier[0].invalid else None
+    shift = _median(converted(_sample(values)))  # as in `_measure`, to get the same bits
+    found, estimate = _scan(values, fill=fill, scale=scale, out=out, shift=shift, known=known)
+    low, high = sorted(converted(np.array([found.low, found.high])).tolist())
+    results[_place(out)] = Extremes(low, high, found.invalid), _refined(out, estimate, shift)
+    weakref.finalize(out.base, results.pop, _place(out), None)
+    return found
+
+
+def _sample(values: Array) -> Array:
+    return values[:: len(values) // SAMPLED | 1]
+
+
+def _median(sample: Array) -> float:
+    finite = np.sort(sample[np.isfinite(sample)])
+    return float(finite[len(finite) // 2]) if len(finite) else 0.0
+
+
+def _refined(values: Array, estimate: Moments, shift: float) -> Moments:
+    """Measure again if the sums were taken so far from the mean that they lost the variance."""
+    is_close = abs(estimate.mean - shift) <= MAX_SHIFT * math.sqrt(estimate.variance)
+    if is_close or not math.isfinite(estimate.mean):
+        return estimate
+    return _scan(values, shift=estimate.mean)[1]
 
 
 def _is_large(array: Array) -> bool:
@@ -153,11 +186,15 @@ def _scan(
     fill: float = math.nan,
     scale: float = 1.0,
     out: Array | None = None,
-    shift: float = 0.0,
-) -> tuple[Extremes, float, float]:
-    """Call the kernel. Return the extremes and its two sums."""
+    shift: float = math.nan,
+    known: Extremes | None = None,
+) -> tuple[Extremes, Moments]:
+    """Call the kernel. The moments need a `shift`. `known` are of values that are all valid."""
     arguments = _flat(values), values.dtype.type(fill), float(scale), out, shift
-    low, high, count, total, squares = kernels().scan(*arguments)
+    low, high, count, total, squares = kernels().scan(*arguments, known is not None)
+    invalid = values.size - count
     if not count:
-        low = high = math.nan
-    return Extremes(low, high, values.size - count), total, squares
+        return Extremes(math.nan, math.nan, invalid), Moments(math.nan, math.nan, invalid)
+    error = total / count
+    variance = max(squares / count - error * error, 0.0)
+    return known or Extremes(low, high, invalid), Moments(shift + error, variance, invalid)

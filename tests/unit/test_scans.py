@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 
+from transforms import meshes
 from transforms.fields import Mask, NextStep
 from workflow import scans, stored
 from workflow.ingest import chain as chains
@@ -126,3 +127,53 @@ def test_only_the_given_arrays_are_measured_once(monkeypatch):
         assert scans.extremes(own).high == 99
     read[0, 0] = 99
     assert scans.extremes(read).high == 99
+
+
+def piece_of(values, si):
+    made = stacked(values, si, borrow=True)
+    [piece] = stored.in_memory(made.arrays[NOW], measured=True).pieces
+    return piece.moments, piece.non_finite, made.summaries, made.arrays[NOW].tobytes()
+
+
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("si", [1, -3.7, 1e40, 0])
+@pytest.mark.parametrize("offset", [0, 300])
+@pytest.mark.parametrize(("fill", "outlier"), [(0, 0), (np.nan, 0), (-9999, 0), (1e20, -1e9)])
+def test_measuring_during_the_conversion_changes_no_bit(dtype, si, offset, fill, outlier):
+    values = offset + noise(dtype=dtype)
+    values[:9] = fill
+    values[20, 20] += outlier
+    if offset:  # every cell from which the mean is first estimated
+        values.flat[:: values.size // scans.SAMPLED | 1] = fill
+    expected = piece_of(values, si)
+    with scans.once_for([values]):
+        assert piece_of(values, si) == expected
+
+
+@pytest.mark.parametrize(("dtype", "si", "fill"), [("f4", 3.7, 0), ("f8", 1, 0), ("f4", 1, -9999)])
+def test_a_converted_copy_needs_no_pass_of_its_own(monkeypatch, dtype, si, fill):
+    values = noise(dtype=dtype)
+    values[0] = fill
+    kernel, read = scans.kernels().scan, []
+    monkeypatch.setattr(scans.kernels(), "scan", lambda *a: read.append(a[0]) or kernel(*a))
+    with scans.once_for([values]):
+        piece_of(values, si)
+    assert [np.shares_memory(array, values) for array in read] == [True, True]
+
+
+def test_a_plugin_may_change_the_channels_that_it_has_stacked():
+    values = noise()
+    with scans.once_for([values]):
+        own = meshes.stack(frame_of(values, 3.7), ["u"])
+        own[0, 0, 0] = 99
+        assert scans.extremes(own).high == 99
+
+
+def test_a_freed_copy_is_not_taken_for_the_next_array_at_its_address():
+    values = noise()
+    memory = bytearray(values.nbytes)
+    with scans.once_for([values]):
+        scans.convert(values.ravel(), np.frombuffer(memory, "f4"), scale=2, final=True)
+        successor = np.frombuffer(memory, "f4")
+        successor[0] = 99
+        assert scans.extremes(successor).high == 99
