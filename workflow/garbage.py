@@ -34,14 +34,15 @@ def collections_spaced() -> Iterator[None]:
     if thresholds[0]:  # 0 disables the collector
         gc.set_threshold(max(thresholds[0], NEW_OBJECTS))
     try:
-        with _existing_objects_frozen():
+        with existing_objects_frozen():
             yield
     finally:
         gc.set_threshold(*thresholds)
 
 
 @contextmanager
-def _existing_objects_frozen() -> Iterator[None]:
+def existing_objects_frozen() -> Iterator[None]:
+    """Collect only among new objects while the body runs."""
     if gc.get_freeze_count() >= FROZEN_BY_PYTHON:  # the program, or another run, has frozen them
         yield
         return

@@ -30,7 +30,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.source import recording, sources
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
-from workflow.garbage import collection_paused, collections_spaced
+from workflow.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.ingest import chain as chains
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
@@ -161,7 +161,7 @@ class BaseRun(ABC):
             executor = executor or self._make_executor()
             self._stop.waiting = False
             self._build(executor)
-            with nullcontext() if self.inline else collections_spaced():
+            with existing_objects_frozen() if self.inline else collections_spaced():
                 self._train()
             if self.status == "ended":
                 self.reason = self.supervisor.after_the_end()
