@@ -31,6 +31,7 @@ from workflow.utils.processes import python_environment
 MAX_OUTPUTS = 32  # in one reply
 MAX_BYTES = 2**20  # a reply of this size takes no further output
 GATHER_S = 0.1  # for which the first output of a reply waits for others
+START_S = 600.0  # for the imports of a helper, which a parallel file system can delay
 FIRST_PAUSE_S = 1e-3  # between polls of the stream
 
 
@@ -99,7 +100,9 @@ class LiveFeed:
         self._outputs: deque[Output] = deque()
         self._reply: Outputs | None = None  # the latest
         self._deadline_s = deadline_s
-        self._helper: HelperProcess[FeedService] | None = _take_helper()
+        idle = _take_idle_helper()
+        self._starting = idle is None
+        self._helper: HelperProcess[FeedService] | None = idle or _start_helper()
         self._began = time.monotonic()
         self._helper.submit(FeedService.open, path, {**options, "deadline_s": deadline_s})
 
@@ -109,7 +112,10 @@ class LiveFeed:
             self._receive(self._helper)
         if self._outputs:
             return self._outputs.popleft()
-        if self._reply is None:
+        if self._starting:
+            if now - self._began > START_S:
+                raise NodeLost(f"the stream's reader process did not start within {START_S:g} s")
+        elif self._reply is None:
             if now - self._began > self._deadline_s + GRACE_S:
                 raise StreamTimeout(explain_hang(self._deadline_s, adios_version()))
         elif self._reply.error is not None:
@@ -123,6 +129,10 @@ class LiveFeed:
             reply: Outputs = helper.result()
         except HelperLost as e:
             raise NodeLost(f"the stream's reader process has exited ({e})") from None
+        if self._starting:  # that was its id; slow imports must not count against the stream
+            self._starting = False
+            self._began = time.monotonic()
+            return
         UNFORWARDED.extend(reply.warnings)
         self._outputs += reply.outputs
         reply.outputs.clear()  # they must not keep the helper's buffer in use
@@ -151,10 +161,17 @@ def close_idle_helpers() -> None:
             _idle_helpers.pop().close()
 
 
-def _take_helper() -> HelperProcess[FeedService]:
+def _take_idle_helper() -> HelperProcess[FeedService] | None:
     with suppress(IndexError):
         while (helper := _idle_helpers.pop()).has_exited():
             helper.close()
         return helper
+    return None
+
+
+def _start_helper() -> HelperProcess[FeedService]:
+    """Return at once, so that the helpers of all members start side by side."""
     environment = reader_environment(python_environment())
-    return HelperProcess(FeedService, environment=environment, copy_below_bytes=MAX_BYTES)
+    return HelperProcess(
+        FeedService, environment=environment, copy_below_bytes=MAX_BYTES, wait=False
+    )

@@ -38,7 +38,7 @@ class HelperLost(BillowError):
 
 
 class HelperProcess(Generic[S]):
-    """A process that serves one `Service`. The constructor waits until it has started.
+    """A process that serves one `Service`.
 
     Calls are answered in order. `call` waits for the reply; after `submit`, the caller can do other
     work and fetch it with `result`. Arguments and results travel through shared memory, and their
@@ -52,6 +52,8 @@ class HelperProcess(Generic[S]):
         quiet: Discard its standard output and error.
         environment: Its environment variables; by default `python_environment()`.
         copy_below_bytes: See `SharedMemoryChannel`.
+        wait: Wait until the process has started. Otherwise its first `result`, before that of any
+            call, is its id. A detached process is always waited for.
 
     Attributes:
         pid: The process id.
@@ -69,6 +71,7 @@ class HelperProcess(Generic[S]):
         quiet: bool = False,
         environment: Mapping[str, str] | None = None,
         copy_below_bytes: int = 0,
+        wait: bool = True,
     ) -> None:
         self._detached = detached
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -81,8 +84,11 @@ class HelperProcess(Generic[S]):
             except BaseException:
                 self._channel.close()
                 raise
+        self.pid = self._process.pid
+        if not (wait or detached):
+            return
         try:
-            self.pid: int = self.result()
+            self.pid = self.result()
         except BaseException:
             self.close()
             raise

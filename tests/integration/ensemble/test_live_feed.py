@@ -1,5 +1,7 @@
 """A member's helper delivers every output in order, and then serves the next member."""
 
+import os
+import signal
 import subprocess
 import sys
 from contextlib import closing
@@ -7,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from workflow.ensemble import live_feed
+from workflow.errors import NodeLost
 from workflow.streams.status import OVER
 from workflow.types import StreamState
 from workflow.utils.processes import python_environment
@@ -44,3 +47,31 @@ def test_one_helper_reads_small_and_large_members(tmp_path, helpers):
             assert [set(array.blocks[0][1]) for array in variables] == [{i} for i in range(count)]
     live_feed.close_idle_helpers()
     assert [helper.has_exited() for helper in helpers] == [True]
+
+
+@pytest.fixture
+def starting(tmp_path, helpers, monkeypatch):
+    """A feed whose helper hangs during its imports, and whose stream's deadline has passed."""
+    (tmp_path / "numpy.py").write_text("import time; time.sleep(60)")
+    environment = python_environment()
+    environment["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{environment.get('PYTHONPATH', '')}"
+    monkeypatch.setattr(live_feed, "python_environment", lambda: environment)
+    monkeypatch.setattr(live_feed, "GRACE_S", 0)
+    with closing(live_feed.LiveFeed(tmp_path / "a.sst", name="a", deadline_s=0)) as feed:
+        yield feed
+    assert helpers[0].has_exited()
+
+
+def test_a_starting_helper_blocks_nobody_and_has_its_own_timeout(starting, monkeypatch):
+    assert starting.poll() is None
+    assert starting.state() is StreamState.RUNNING
+    monkeypatch.setattr(live_feed, "START_S", 0)
+    with pytest.raises(NodeLost, match="did not start"):
+        starting.poll()
+
+
+def test_a_helper_that_dies_while_starting_is_reported(starting, helpers):
+    os.kill(helpers[0].pid, signal.SIGKILL)
+    assert helpers[0].wait(30)
+    with pytest.raises(NodeLost, match="killed by signal 9"):
+        starting.poll()
