@@ -50,7 +50,9 @@ def main() -> None:
     sys.argv = request["arguments"]
     if sys.argv[0].endswith(AGENT):  # it would take another parent for the raylet's death
         os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
-        os.dup2(line.fileno(), 0)
+        # Its input never ends. Reading from `line` instead would suppress that socket's signal.
+        endless, _ = os.pipe()
+        os.dup2(endless, 0)
         sys.path.insert(0, os.path.dirname(sys.argv[0]))
     line.detach()  # it stays open until the process has ended
     runpy.run_path(sys.argv[0], run_name="__main__")

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 
 import psutil
@@ -25,13 +26,13 @@ sys.stdin.read()
 
 @pytest.fixture
 def worker(tmp_path):
-    script = tmp_path / ray_agent.WORKER
-    script.parent.mkdir()
-    script.write_text(SCRIPT)
     (tmp_path / "mine.py").touch()
 
     @contextmanager
-    def start(**variables):
+    def start(name=ray_agent.WORKER, text=SCRIPT, **variables):
+        script = tmp_path / name
+        script.parent.mkdir(parents=True, exist_ok=True)
+        script.write_text(text)
         command = [sys.executable, "-I", "-S", ray_agent.__file__, sys.executable, script, "--x=1"]
         own = {"OWN": "é", "PYTHONPATH": str(tmp_path), **fork_server.variables(), **variables}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -70,3 +71,14 @@ def test_workers_continue_and_start_without_the_server(worker):
         with worker() as (_, later):
             assert not later["forked"]
         assert launcher.poll() is None
+
+
+def test_an_agent_that_waits_on_its_input_dies_with_its_launcher(worker):
+    lingering = SCRIPT + "import time; time.sleep(60)"  # as Ray's does, once the head is gone
+    with worker(ray_agent.AGENT, lingering) as (launcher, report):
+        assert report["forked"]
+        fork = psutil.Process(report["pid"])
+        while fork.status() != psutil.STATUS_SLEEPING:
+            time.sleep(0.01)
+        launcher.kill()
+        fork.wait(20)
