@@ -15,7 +15,10 @@ def main() -> int:
     except ImportError as e:
         sys.stderr.write(f"billow: {e}\n")
         return 2
-    from workflow.cli.app import main as command_line
+    from workflow.garbage import collection_paused
+
+    with collection_paused():
+        from workflow.cli.app import main as command_line
 
     return command_line()
 
