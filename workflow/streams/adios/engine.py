@@ -54,7 +54,7 @@ WRITER_GONE = "Writer failed before returning data"  # SST's error text
 AT_ONCE = (
     256  # requests in flight; SST searches them all for each reply, so 12,000 are 4 times slower
 )
-AT_ONCE_BYTES = 2**24  # in flight; SST receives them into buffers of its own first
+AT_ONCE_BYTES = 2**22  # in flight; SST copies them through buffers that should fit the cache
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 
 
