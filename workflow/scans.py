@@ -140,7 +140,7 @@ def _convert_and_measure(
     """Like `convert`, and add `out` to the results for as long as its memory exists."""
 
     def converted(some: Array) -> Array:
-        return (some[some != fill].astype(np.float64) * scale).astype(out.dtype)
+        return np.asarray(some[some != fill].astype(np.float64) * scale, out.dtype)
 
     earlier = results.get(_place(values)) if math.isnan(fill) else None
     known = earlier[0] if earlier and not earlier[0].invalid else None
