@@ -13,7 +13,7 @@ from learners.peers.overlap import GradientCopier
 from learners.peers.transport import ExchangeFailed, complete
 from learners.reducers import means
 from learners.reducers.angles import cosines
-from learners.reducers.rules import Mean, Median
+from learners.reducers.rules import Mean, Median, TrimmedMean
 from learners.state.layout import FlatLayout
 from workflow.averaging.blocks import Block, Contribution, StepReport
 
@@ -81,6 +81,27 @@ def test_buckets_over_gloo_give_the_bits_of_the_whole_rule(monkeypatch, rule, re
     with local_group("gloo", 3) as transports:
         for update in together(reduce, transports):
             np.testing.assert_array_equal(update.numpy(), rule(gradients))
+
+
+def test_the_learners_trim_one_value_less_after_rejecting_a_gradient():
+    gradients = np.random.default_rng(0).normal(size=(7, 101)).astype(np.float32)
+    gradients[2, 50] = np.nan
+    inputs = [Contribution(str(i), i, (i % 3,)) for i in range(7)]
+    block = Block(number=0, steps={}, aggregators=(0, 1, 2), replicas=1, timeout_s=60)
+
+    def reduce(transport):
+        rank = transport.group.rank
+        own = {c.name: torch.tensor(gradients[c.part]) for c in inputs if rank in c.ranks}
+        rule = TrimmedMean(trim=2)
+        step = direct.DirectAllReduce(transport, rule, size=101, parameters=100, voting=False)
+        step.prepare(block)
+        step.begin(0, inputs, own)
+        return step.finish(StepReport())
+
+    expected = np.sort(np.delete(gradients, 2, axis=0), axis=0)[1:-1].mean(axis=0)
+    with local_group("gloo", 3) as transports:
+        for update in together(reduce, transports):
+            np.testing.assert_allclose(update.numpy(), expected, atol=1e-6)
 
 
 @pytest.mark.parametrize("device", ["cpu", GPU])

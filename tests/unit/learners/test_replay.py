@@ -63,11 +63,12 @@ def test_the_shard_fits_its_seam():
     assert typed.insert([])["seen"] == 0
 
 
-def test_every_sample_ever_offered_is_equally_likely_to_be_kept():
-    runs, offered, size = 1500, 24, 6
+@pytest.mark.parametrize(("runs", "now"), [(1500, 1), (400, 20)])
+def test_every_sample_ever_offered_is_equally_likely_to_be_kept(runs, now):
+    offered, size = 24, 6  # the samples in the recent buffer have not been offered yet
     kept = np.zeros(offered)
     for seed in range(runs):
-        held = filled(offered + 1, seed=seed, now=1, reservoir=size).contents()["reservoir"]
+        held = filled(offered + now, seed=seed, now=now, reservoir=size).contents()["reservoir"]
         assert len(set(held)) == size
         kept[[key.iteration for key in held]] += 1
     share = size / offered

@@ -80,6 +80,23 @@ def test_windows_never_span_a_gap(settings, iterations, expected):
     assert windows(NextStep(records=("u",), **settings), map(frame, iterations)) == expected
 
 
+@pytest.mark.parametrize(
+    ("history", "stride", "unroll"), [(1, 1, 1), (2, 1, 1), (3, 1, 1), (2, 2, 1), (2, 1, 3)]
+)
+def test_no_training_window_contains_a_held_out_frame(history, stride, unroll):
+    stage = NextStep(records=("u",), history=history, stride=stride, unroll=unroll)
+    outputs, held_out = range(30), {9, 20}
+    trained = []
+    for i in outputs:
+        stage.windows.held_out = i in held_out
+        made = samples([stage], [frame(i)])
+        if i not in held_out:
+            trained += [{*one.arrays["input"].flat, *one.arrays["target"].flat} for one in made]
+    span = stride * (history + unroll - 1)
+    possible = [set(range(i - span, i + 1, stride)) for i in outputs[span:]]
+    assert trained == [window for window in possible if not window & held_out]
+
+
 def test_adaptive_time_steps_are_paired_by_time():
     frames = [frame(i, time_s=t) for i, t in [(0, 0), (7, 1), (19, 2), (24, 3), (40, 5)]]
     assert windows(NextStep(records=("u",)), frames) == [(7, 19), (19, 24)]

@@ -13,7 +13,10 @@ from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.reducers import TrimmedMean, mean, median
 from learners.reducers.angles import agreement, gram_matrix
+from learners.reducers.mixing import Bucketing, NearestNeighbourMixing
+from learners.reducers.nearest import MultiKrum
 from learners.reducers.reducer import Reducer
+from learners.reducers.rules import MeanAroundMedian
 from learners.reducers.suspicion import Suspicion, find_suspects
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Batch, Gradient
@@ -84,6 +87,30 @@ def test_a_rule_need_not_bear_the_liars_that_are_set_aside(trim, broken):
     assert set(update.suspects) == set(broken)
     assert np.array_equal(update.values, mean(np.stack([o.values for o in offers[len(broken) :]])))
     assert receipt["guarantee"]["liars"] == 0
+
+
+@pytest.mark.parametrize(
+    "rule_for",
+    [
+        lambda faults: TrimmedMean(trim=faults),
+        lambda faults: MultiKrum(max_byzantine=faults),
+        lambda faults: MeanAroundMedian(max_byzantine=faults),
+        lambda faults: Bucketing(size=1, rule=TrimmedMean(trim=faults)),
+        lambda faults: NearestNeighbourMixing(max_byzantine=faults, rule=TrimmedMean(trim=faults)),
+    ],
+)
+def test_each_rejected_gradient_lowers_the_tolerance_by_one(rule_for):
+    names = "abcdefgh"  # the others would also suffice for the configured tolerance
+    offers = [offer("a", values=np.full(50, np.inf)), *(offer(name, d=50) for name in names[1:])]
+    usable = np.stack([one.values for one in offers[1:]])
+    reducer = Reducer(rule=rule_for(2), quorum=1)
+    receipt, update = reducer.reduce(4, offers, names)
+    np.testing.assert_allclose(update.values, rule_for(1)(usable), atol=1e-6)
+    assert not np.allclose(update.values, rule_for(2)(usable), atol=1e-3)
+
+    gram = gram_matrix([*usable, update.values])
+    observed = reducer.observe(5, names[1:], gram, rejected=1)["guarantee"]
+    assert observed.get("liars") == receipt["guarantee"].get("liars")
 
 
 def test_offers_set_aside_do_not_count_for_the_quorum():
