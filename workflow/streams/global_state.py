@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 Restore = dict[str, Callable[[], object]]
+Environment = dict[bytes, bytes]
 
 
 class GlobalState:
@@ -33,6 +34,7 @@ class GlobalState:
             "random": partial(random.seed, python),
             "numpy": partial(np.random.seed, numpy),
         }
+        self._environment: Environment | None = None  # None until the first turn has ended
         if torch := sys.modules.get("torch"):
             self._own["torch"] = partial(torch.default_generator.manual_seed, pytorch)
 
@@ -40,12 +42,17 @@ class GlobalState:
     def active(self) -> Iterator[None]:
         """Use the generator's state within the block, and the previous state after it."""
         outer = _capture()
+        outer_environment = dict(os.environb)
         _apply(self._own)
+        if self._environment is not None:
+            _change_environment(outer_environment, self._environment)
         try:
             yield
         finally:
             self._own = _capture()
+            self._environment = dict(os.environb)
             _apply(outer)
+            _change_environment(self._environment, outer_environment)
 
 
 def _capture() -> Restore:
@@ -53,7 +60,6 @@ def _capture() -> Restore:
         "random": partial(random.setstate, random.getstate()),
         "numpy": partial(np.random.set_state, _numpy_state()),
         "errors": partial(np.seterr, **np.geterr()),
-        "environment": partial(_set_environment, _environment()),
     }
     with suppress(FileNotFoundError):  # a generator may end in a folder that it has deleted
         state["folder"] = partial(os.chdir, os.getcwd())
@@ -71,13 +77,7 @@ def _numpy_state() -> Any:
     return state
 
 
-def _environment() -> dict[bytes, bytes]:
-    """Return `dict(os.environb)`, in a hundredth of the time."""
-    return dict(vars(os.environb)["_data"])
-
-
-def _set_environment(wanted: dict[bytes, bytes]) -> None:
-    current = _environment()
+def _change_environment(current: Environment, wanted: Environment) -> None:
     if current != wanted:
         for name in current.keys() - wanted.keys():
             del os.environb[name]
