@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support.runs import SMALL, Finished, run_in, with_numpy_learner
+from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -40,15 +40,18 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session")
-def ray_session() -> Iterator[None]:
-    """Ray, started once; runs join it."""
+def ray_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Ray, started once with the fork servers of `billow run`; runs join it."""
     import ray
 
+    from workflow.runtime.ray_private import fork_server
     from workflow.runtime.ray_start import start_ray
 
-    start_ray(None, 256)
-    yield
-    ray.shutdown()
+    config = small_config(tmp_path_factory.mktemp("ray_session"))
+    with fork_server.for_learners(config), fork_server.for_readers(config):
+        start_ray(None, 256)
+        yield
+        ray.shutdown()
 
 
 @pytest.fixture(scope="session")

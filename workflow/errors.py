@@ -25,6 +25,7 @@ translated in the module that wraps the engine.
 from pathlib import Path
 
 MISPLACED = "it was given an excluded GPU"  # the message of a NodeLost that is no failure
+NOT_STARTED = "its start was given up"  # begins another; the failure is reported by itself
 CONTEXT = "Note: "  # begins the notes of `add_context`
 
 

@@ -15,7 +15,7 @@ import workflow
 from benchmarks.streaming import frame_counts
 from tests.support import large_frames
 from tests.support.runs import SMALL
-from workflow.runtime.ray_start import without_api_server
+from workflow.runtime.ray_private.guards import without_outside_requests
 from workflow.state.checkpoint import list_checkpoints, verify_checkpoint
 from workflow.state.journal import read_journal
 
@@ -30,7 +30,7 @@ NOTICED = {"health_check_period_ms": 500, "health_check_failure_threshold": 4}
 def cluster():
     """A head with little room, so that most of a run is on the machine that will die."""
     small = MANY | {"num_cpus": 1, "include_dashboard": False, "_system_config": NOTICED}
-    with without_api_server():
+    with without_outside_requests("127.0.0.1"):
         made = Cluster(initialize_head=True, head_node_args=small)
     yield made
     made.shutdown()

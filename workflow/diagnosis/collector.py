@@ -18,7 +18,7 @@ import orjson
 
 from workflow.diagnosis.channel import INTERVAL_S, Channel
 from workflow.diagnosis.store import Snapshot
-from workflow.errors import MISPLACED
+from workflow.errors import MISPLACED, NOT_STARTED
 from workflow.votes.ballots import BallotFault
 from workflow.votes.poll import PollStatus
 
@@ -34,10 +34,10 @@ EVENTS = (
     "vote/excluded",
 )
 MOVED = "moved to another host"
-DELIBERATE = (MOVED, MISPLACED)  # reasons for a replacement that is no failure
+DELIBERATE = (MOVED, MISPLACED, NOT_STARTED)  # begin the reasons for a loss that is no failure
 TIMEOUT = re.compile(r"^unresponsive|^stalled for|killed after no response")
 # Replacements that are deliberate, or follow from a fault that is reported by itself
-CONSEQUENCE = re.compile(f"^{MOVED}|^{MISPLACED}|its weights|^it hung in|died while connecting")
+CONSEQUENCE = re.compile(f"^({'|'.join(DELIBERATE)})|its weights|^it hung in|died while connecting")
 WRONG = (BallotFault.OUTVOTED.value, BallotFault.WEIGHTS.value, BallotFault.DATA.value)
 PROBED, WATCHED = 2, 8  # hosts on either side, in name order, for probes and for TCP statistics
 KEEPALIVE_S = 5.0  # between two messages to an agent that is up to date

@@ -27,7 +27,7 @@ from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
-from workflow.runtime import fork_server
+from workflow.runtime.ray_private import fork_server
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import signal
 import threading
 import time
@@ -14,6 +15,8 @@ T = TypeVar("T")
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # with which schedulers announce a time limit
 STOPS = (signal.SIGINT, signal.SIGTERM, *WARNINGS)
 REPEAT_S = 0.2  # `timeout` signals a process and then its group: that is one request
+RESTORE_S = 0.01
+SIGACTION_BYTES = 256  # more than a `struct sigaction` takes
 
 
 class StopWaiting(KeyboardInterrupt):
@@ -87,3 +90,28 @@ def exit_on_signal() -> Iterator[None]:
     """Let signals end the process while the body blocks in ADIOS2, where no handler can run."""
     with handling(signal.SIG_DFL):
         yield
+
+
+@contextmanager
+def keeping_handler(number: signal.Signals) -> Iterator[None]:
+    """Undo, within `RESTORE_S`, what native code in the body does to a signal's handler.
+
+    Unlike `signal.signal`, this works in any thread.
+    """
+    sigaction = ctypes.CDLL(None).sigaction
+    action = ctypes.create_string_buffer(SIGACTION_BYTES)
+    sigaction(number, None, action)
+    over = threading.Event()
+
+    def restore() -> None:
+        while not over.wait(RESTORE_S):
+            sigaction(number, action, None)
+
+    thread = threading.Thread(target=restore, name="signal handler", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+        sigaction(number, action, None)

@@ -180,7 +180,7 @@ class RestartBudget:
 
     def note(self, name: str, why: str) -> None:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
-        if why in DELIBERATE:
+        if why.startswith(DELIBERATE):
             return
         log.warning("%s was lost: %s", name, why.removeprefix(f"{name}: "))
         self.by_node[name] = self.by_node.get(name, 0) + 1

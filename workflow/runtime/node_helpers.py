@@ -15,9 +15,9 @@ import ray
 import ray.exceptions
 
 from workflow.errors import NodeLost
-from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorHandle, ProcessInfo, describe_process
 from workflow.runtime.placement import ClusterNode
+from workflow.runtime.ray_private.scheduling import on_node
 from workflow.streams.sst.tuning import release_freed_memory
 
 HELPER = "helper"  # the kind of these actors
@@ -63,7 +63,7 @@ class NodeHelpers:
                     num_cpus=0,
                     max_restarts=0,
                     max_concurrency=FILE_THREADS,
-                    scheduling_strategy=ray_start.on_node(node.id, strict=True),
+                    scheduling_strategy=on_node(node.id, strict=True),
                 ).remote()
                 helper = ActorHandle(name=f"the helper on {node.host}", kind=HELPER, engine=actor)
                 self._helpers[node.id] = helper
@@ -89,6 +89,14 @@ class NodeHelpers:
         with self._lock:
             self._helpers = {node: one for node, one in self._helpers.items() if one is not helper}
             self._starting.pop(helper, None)
+
+    def any_starting(self) -> bool:
+        return bool(self._starting)
+
+    def starting_on(self, node_id: str) -> list[ActorHandle]:
+        """Return the helper of a node, if it has yet to start."""
+        with self._lock:
+            return [helper for helper in self._starting if helper is self._helpers.get(node_id)]
 
     def all(self) -> list[ActorHandle]:
         """Return the current helpers."""

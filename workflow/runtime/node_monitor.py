@@ -12,15 +12,16 @@ import resource
 import shutil
 import socket
 import threading
-from collections import Counter
+from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
 from workflow.errors import BillowError, ClusterLost, MachineLimit
-from workflow.runtime.fork_server import SERVER_MODULE
 from workflow.runtime.ray_folders import has_spilled, spill_problem, warn_of_memory
+from workflow.runtime.ray_private.fork_server import SERVER_MODULE
+from workflow.runtime.ray_private.worker_logs import WorkerLogs
 from workflow.runtime.store_reserve import StoreReserve
 from workflow.utils.limits import files_advice
 from workflow.utils.processes import is_alive, parse_start_time, stat_path, state_code
@@ -58,6 +59,8 @@ class NodeMonitor:
         self._options: dict[str, str] = {}  # of the raylet
         self._stat: int | None = None
         self._reserve: StoreReserve | None = None
+        self._workers: WorkerLogs | None = None
+        self._failed_starts: deque[str] = deque(maxlen=1)
         self._raylet_dead = self._in_job = False
         with suppress(psutil.Error, OSError):
             self._find(raylet_socket)
@@ -84,6 +87,13 @@ class NodeMonitor:
         if self._stat is not None and self.problem is None:
             with suppress(psutil.Error, OSError):  # the next check names a process that just ended
                 self.note(self._dead_process() or self._exhausted())
+
+    def take_failed_start(self) -> str:
+        """Return the report of a worker that has died while starting, once, or ""."""
+        try:
+            return self._failed_starts.pop()
+        except IndexError:
+            return ""
 
     def note(self, problem: BillowError | None) -> None:
         """Record a failure, unless an earlier one explains it."""
@@ -112,6 +122,8 @@ class NodeMonitor:
             self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
         parent, session = raylet.parent(), f"--session-name={self._options.get('--session-name')}"
         self._in_job = parent is not None and NODE_MODULE in _command(parent)
+        if self._own or not self._in_job:  # a job's node reports them itself
+            self._workers = WorkerLogs(Path(self._options.get("--log_dir", "")))
         # Another head may be configured to recover, so its loss is left to `HeadMonitor`.
         if parent is not None and (self._own or self._in_job):
             for child in parent.children():
@@ -122,11 +134,17 @@ class NodeMonitor:
         spill, warned = Path(self._options.get("--fallback_directory", "")), False
         while self._stat is not None and not self._over.wait(EVERY_S):
             self.check()
+            self._check_starts()
             if self._own and not (warned or self.problem) and has_spilled(spill):
                 warned = True
                 warn_of_memory(spill)
             if self._own:
                 self._continue_suspended()
+
+    def _check_starts(self) -> None:
+        with suppress(OSError):  # the logs of another user's cluster
+            if self._workers is not None and (report := self._workers.failed_start()):
+                self._failed_starts.append(report)
 
     def _continue_suspended(self) -> None:
         """Continue a process that stays suspended while this one runs, as Ray would hang."""

@@ -50,6 +50,7 @@ from workflow.runtime.executor import (
     flatten,
     unflatten,
 )
+from workflow.runtime.failed_starts import StartingActors
 from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.node_helpers import COPIES, NodeHelpers
 from workflow.runtime.node_monitor import NodeMonitor
@@ -64,7 +65,10 @@ from workflow.runtime.placement import (
     default_gpu_share,
 )
 from workflow.runtime.ray_folders import SPILL_ADVICE
+from workflow.runtime.ray_private import cluster_node, fork_server
+from workflow.runtime.ray_private.scheduling import on_node
 from workflow.runtime.ray_source import RaySource
+from workflow.runtime.ray_variables import START_S
 from workflow.stored import Source
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
@@ -377,6 +381,8 @@ class RayExecutor:
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
         self._helpers = NodeHelpers(self._ray_works)
+        self._starting = StartingActors()
+        self._starts_checked_at = -math.inf
         self._folder: Path | None = None
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
@@ -436,7 +442,7 @@ class RayExecutor:
 
     def run_on(self, node: ClusterNode, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function on a node, without waiting for it."""
-        place = ray_start.on_node(node.id, strict=True)
+        place = on_node(node.id, strict=True)
         task = ray.remote(max_calls=1)(function)  # leaves no idle worker
         task.options(num_cpus=0, max_retries=0, scheduling_strategy=place).remote(*arguments)
 
@@ -505,7 +511,7 @@ class RayExecutor:
         if home is None or len(self._cluster) == 1:
             return {}
         # Ray places an actor that reserves nothing at random, so reserve a byte.
-        return {"scheduling_strategy": ray_start.on_node(home.id, strict=bool(pinned)), "memory": 1}
+        return {"scheduling_strategy": on_node(home.id, strict=bool(pinned)), "memory": 1}
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """Describe the resources that are short for these actor counts by kind, or return "".
@@ -557,7 +563,10 @@ class RayExecutor:
         )
         node = ActorHandle(name=name, kind=kind, engine=actor)
         self._nodes.append(node)
-        return node, self.about(node)
+        first_call = self.about(node)
+        home = self._homes.get(name)
+        self._starting.add(node, first_call.reference, None if home is None else home.id)
+        return node, first_call
 
     def about(self, node: ActorHandle) -> ActorFuture:
         reference = node.engine.about.remote()
@@ -599,6 +608,7 @@ class RayExecutor:
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         self._report_problem()
+        self._handle_failed_starts()
         if self._fatal is not None:
             fatal = self._fatal
             self._fatal = None
@@ -608,7 +618,13 @@ class RayExecutor:
             time.sleep(min(timeout_s, 0.05))
             return []
         refs = [call.reference for call in calls]
-        done, _ = ray.wait(refs, num_returns=1, timeout=timeout_s)
+        left_s = timeout_s
+        while not (done := ray.wait(refs, timeout=min(left_s, REFRESH_S))[0]):
+            left_s -= REFRESH_S
+            if left_s <= 0:
+                break
+            self._report_problem()
+            self._handle_failed_starts()
         if done and len(refs) > 1:  # collect any others that have completed
             collect_s = min(timeout_s, COLLECT_S * len(refs))
             done, _ = ray.wait(refs, num_returns=len(refs), timeout=collect_s)
@@ -618,6 +634,10 @@ class RayExecutor:
         return [call for call in calls if call.reference in there]
 
     def result(self, call: ActorFuture) -> Any:
+        self._require_raylet()
+        while not self._starting.wait_for(call.node, REFRESH_S):
+            self._report_problem()
+            self._handle_failed_starts()
         try:
             value = self._on_store(ray.get, call.reference)
         except ray.exceptions.RayTaskError as e:
@@ -628,6 +648,8 @@ class RayExecutor:
             raise (e.cause if isinstance(e.cause, Exception) else e) from e
         except ray.exceptions.RayActorError as e:
             self._helpers.forget(call.node)
+            if reason := self._starting.reason(call.node):
+                raise NodeLost(reason) from e
             if getattr(e, "actor_init_failed", False):
                 raise self._start_failure(call.node, str(e)) from e
             raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
@@ -653,6 +675,30 @@ class RayExecutor:
         if all(node.id != node_id for node in self._cluster) and self._ray_works():
             self._cluster = self.cluster_nodes()
         self._homes[actor.name] = next((n for n in self._cluster if n.id == node_id), None)
+
+    def _handle_failed_starts(self) -> None:
+        """Kill the actors that may be waiting for a worker which died while starting."""
+        if self._monitor.problem is not None:  # it explains them, and the run is ending
+            return
+        reports = {}
+        if own := self._monitor.take_failed_start():
+            reports[self._here] = own
+        if not self._alone and time.monotonic() - self._starts_checked_at > REFRESH_S:
+            self._starts_checked_at = time.monotonic()
+            expects_workers = self._starting.any_left() or self._helpers.any_starting()
+            if expects_workers and self._ray_works():
+                reports |= cluster_node.take_failed_starts()
+        for node_id, report in reports.items():
+            log.warning("%s", report)
+            fork_server.stop()  # an ordinary process may work where a fork does not
+            actors = self._starting.give_up(node_id, report)
+            for actor in [*actors, *self._helpers.starting_on(node_id)]:
+                self.kill(actor)
+            if not self._starting.keeps_failing(node_id):
+                continue
+            host = next((node.host for node in self._cluster if node.id == node_id), None)
+            if host is None or host in self.avoided or not self.avoid(host):
+                self._monitor.note(ClusterLost(f"Ray cannot start any actor. {report}"))
 
     def _start_failure(self, actor: ActorHandle, trace: str) -> NodeLost:
         """Explain a failed start. A missing module or a ConfigError ends the run.
@@ -736,6 +782,7 @@ class RayExecutor:
         completed = []
         while pending:
             self._require_raylet()
+            self._handle_failed_starts()
             began = time.monotonic()
             done, _ = ray.wait([*pending], num_returns=len(pending), timeout=REFRESH_S)
             waited_s = min(time.monotonic() - began, REFRESH_S)  # the driver may be suspended
@@ -746,7 +793,7 @@ class RayExecutor:
                 silent_s[helper] = 0.0 if helper in replied else silent_s[helper] + waited_s
                 starting = helper.host is None
                 failed = starting and self._monitor.problem is not None
-                if failed or silent_s[helper] > within_s + starting * ray_start.START_S:
+                if failed or silent_s[helper] > within_s + starting * START_S:
                     self.kill(helper)
                     pending = {r: call for r, call in pending.items() if call.node is not helper}
         return completed
@@ -765,7 +812,7 @@ class RayExecutor:
             self._dead = self._dead_now
             self._dead_now = _dead_nodes()
             self._counted_at = time.monotonic()
-            if limit := ray_start.reported_limit():
+            if limit := cluster_node.reported_limit():
                 self._monitor.note(MachineLimit(limit))
         return self._dead - self._dead_before
 
@@ -847,7 +894,7 @@ class RayExecutor:
         if folder is None:
             return
         remove = ray.remote(lambda: shutil.rmtree(folder, ignore_errors=True))
-        places = [ray_start.on_node(node.id, strict=True) for node in self.cluster_nodes()[1:]]
+        places = [on_node(node.id, strict=True) for node in self.cluster_nodes()[1:]]
         if calls := [remove.options(num_cpus=0, scheduling_strategy=p).remote() for p in places]:
             ray.wait(calls, num_returns=len(calls), timeout=CLEAN_S)
 

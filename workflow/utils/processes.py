@@ -6,6 +6,7 @@ import os
 import secrets
 import socket
 import sys
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -99,6 +100,15 @@ def is_alive(pid: int, born: str | None = None) -> bool:
     """Return whether a local process is running and, if `born` is given, started at that time."""
     birth = start_time(pid)
     return birth is not None and born in (None, birth)
+
+
+def kill_tree(pid: int) -> None:
+    """Kill a process with its descendants."""
+    with suppress(psutil.Error):
+        parent = psutil.Process(pid)
+        for process in [parent, *parent.children(recursive=True)]:
+            with suppress(psutil.Error):
+                process.kill()
 
 
 def is_suspended(pid: int) -> bool:

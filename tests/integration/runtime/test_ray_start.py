@@ -10,16 +10,23 @@ from contextlib import suppress
 import psutil
 import pytest
 import ray._private.node
-import ray._private.ray_constants
 import ray._private.services
-import ray._private.worker
+import ray._private.utils
 from ray.job_config import JobConfig
 
 from tests.support.command_line import started, wait_until
+from tests.support.runs import with_numpy_learner
 from tests.support.stream_kit import wait_for
 from workflow.errors import ConfigError
-from workflow.runtime.ray_start import without_api_server
+from workflow.runtime.ray_private import guards
+from workflow.runtime.ray_private.versions import is_tested
 from workflow.utils.processes import is_alive, new_ray_credentials, python_environment
+
+tuned = pytest.mark.skipif(not is_tested(), reason="this Ray starts in its ordinary way")
+UNTESTED = "from workflow.runtime.ray_private import versions; versions.TESTED = ()\n"
+either_start = pytest.mark.parametrize(
+    "prologue", [pytest.param("", id="tuned", marks=tuned), pytest.param(UNTESTED, id="ordinary")]
+)
 
 # Loaded by every Python process of the test, so that requests are recorded and never sent.
 RECORDER = """
@@ -34,6 +41,8 @@ requests.Session.request = record
 """
 START = """
 import os, psutil, ray, signal
+from workflow.runtime.node_monitor import AGENTS
+from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_start import start_ray
 
 start_ray(None, 80)
@@ -42,9 +51,36 @@ assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 assert ray._raylet.get_authentication_mode() == ray._raylet.AuthenticationMode.TOKEN
 assert not [c for c in psutil.Process().children() if "dashboard.py" in " ".join(c.cmdline())]
-(agent,) = (c for c in psutil.Process().children(recursive=True) if "--minimal" in c.cmdline())
-assert not [region for region in agent.memory_maps() if "aiohttp" in region.path]
+(raylet,) = (c for c in psutil.Process().children() if c.name() == "raylet")
+assert "--minimal" in " ".join(raylet.cmdline())
+(agent,) = (c for c in raylet.children() if AGENTS["dashboard agent"].search(" ".join(c.cmdline())))
+if is_tested():  # the agent is then only a placeholder
+    assert not [region for region in agent.memory_maps() if "aiohttp" in region.path]
+family = [psutil.Process(), *psutil.Process().children(recursive=True)]
+ports = [c.laddr for p in family for c in p.net_connections() if c.status == "LISTEN"]
+assert ports and all(port.ip.endswith("127.0.0.1") for port in ports), ports
 ray.shutdown()
+"""
+# Lists what differs from a stock Ray during a run.
+CHANGES = """
+import psutil, ray._private.worker
+from contextlib import nullcontext, suppress
+from workflow.driver.launch import launch
+
+printer = ray._private.worker.print_to_stdstream
+commands = set()
+
+def observe(folder):
+    def note():
+        with suppress(psutil.Error):
+            commands.update(" ".join(child.cmdline()) for child in psutil.Process().children())
+    return nullcontext(note)
+
+_, summary = launch("small.yaml", "limits.max_steps=5", out="run", inline=False, observer=observe)
+assert summary["training_steps"] == 5
+changes = {word for word in ("fork_server_main", "launcher.py") if word in " ".join(commands)}
+changes |= {"printer"} if ray._private.worker.print_to_stdstream is not printer else set()
+print(sorted(changes))
 """
 CONTROL = """
 from ray._common.usage.usage_lib import get_cluster_config_to_report
@@ -105,8 +141,9 @@ def recorded(folder, program):
     return (folder / "urls").read_text().split()
 
 
-def test_starting_ray_makes_no_request_and_leaves_the_home_empty(tmp_path):
-    assert recorded(tmp_path, START) == []
+@either_start
+def test_starting_ray_makes_no_request_and_leaves_the_home_empty(tmp_path, prologue):
+    assert recorded(tmp_path, prologue + START) == []
     assert list((tmp_path / "home").iterdir()) == []
 
 
@@ -131,6 +168,16 @@ def test_no_process_looks_up_a_route_to_an_outside_address(what, tmp_path, small
 
 
 @pytest.mark.slow
+@either_start
+def test_only_a_tested_version_is_started_in_billows_own_way(tmp_path, small_yaml, prologue):
+    (tmp_path / "small.yaml").write_text(with_numpy_learner(small_yaml))
+    program = [sys.executable, "-c", prologue + CHANGES]
+    changes = subprocess.check_output(program, cwd=tmp_path, text=True).strip()
+    assert changes == ("[]" if prologue else "['fork_server_main', 'launcher.py', 'printer']")
+
+
+@pytest.mark.slow
+@tuned
 def test_no_process_of_ray_outlives_a_killed_driver(tmp_path):
     with started(tmp_path, "-c", IDLE, command=[sys.executable]) as driver:
         wait_until(lambda: "ready" in driver.output(), driver)
@@ -151,12 +198,33 @@ def test_no_process_of_ray_outlives_a_killed_driver(tmp_path):
                     process.kill()
 
 
-def test_a_ray_whose_requests_cannot_be_prevented_is_refused(monkeypatch):
-    monkeypatch.delattr(ray._private.node.Node, "start_api_server")
-    with pytest.raises(ConfigError, match="cloud metadata"), without_api_server():
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (ray._private.node.Node, "start_api_server"),
+        (ray._private.utils, "get_dashboard_dependency_error"),
+        (ray._private.services, "node_ip_address_from_perspective"),
+    ],
+)
+def test_a_ray_whose_requests_cannot_be_prevented_is_refused(monkeypatch, owner, name):
+    monkeypatch.delattr(owner, name)
+    refused = pytest.raises(ConfigError, match=f"cloud metadata.*{name}.*Install ray==")
+    with refused, guards.without_outside_requests("127.0.0.1"):
         pass
 
 
+def test_the_guards_leave_ray_and_the_environment_as_they_were():
+    before = ray._private.node.Node.start_api_server, dict(os.environ)
+    with guards.without_outside_requests("127.0.0.1"):
+        assert ray._private.node.Node.start_api_server is not before[0]
+    assert (ray._private.node.Node.start_api_server, dict(os.environ)) == before
+
+
+def test_the_method_that_the_job_config_overrides_exists():
+    assert JobConfig()._runtime_env_has_working_dir() is False
+
+
+@tuned
 def test_the_private_names_that_billow_replaces_exist():
     assert callable(ray._private.worker.print_to_stdstream)
     assert callable(ray._private.node.Node.start_monitor)
@@ -164,6 +232,5 @@ def test_the_private_names_that_billow_replaces_exist():
     assert callable(ray._private.services.node_ip_address_from_perspective)
     assert callable(ray._private.services.start_ray_process)
     assert isinstance(ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER, bool)
-    assert JobConfig()._runtime_env_has_working_dir() is False
     assert callable(ray._private.node.wait_for_persisted_port)
     assert callable(ray._private.node.Node.start_raylet)

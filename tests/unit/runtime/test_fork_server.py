@@ -10,7 +10,9 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from workflow.runtime import fork_server, ray_agent
+from workflow.runtime.ray_private import fork_server
+from workflow.runtime.ray_private.launcher import AGENT, WORKER
+from workflow.runtime.ray_private.launcher import __file__ as LAUNCHER
 from workflow.utils.processes import python_environment
 
 SCRIPT = """
@@ -29,11 +31,19 @@ def worker(tmp_path):
     (tmp_path / "mine.py").touch()
 
     @contextmanager
-    def start(name=ray_agent.WORKER, text=SCRIPT, **variables):
+    def start(name=WORKER, text=SCRIPT, **variables):
         script = tmp_path / name
         script.parent.mkdir(parents=True, exist_ok=True)
         script.write_text(text)
-        command = [sys.executable, "-I", "-S", ray_agent.__file__, sys.executable, script, "--x=1"]
+        command = [
+            sys.executable,
+            "-I",
+            "-S",
+            LAUNCHER,
+            sys.executable,
+            script,
+            "--x=1",
+        ]
         own = {"OWN": "é", "PYTHONPATH": str(tmp_path), **fork_server.variables(), **variables}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with subprocess.Popen(command, cwd=tmp_path, env=os.environ | own, **pipes) as launcher:
@@ -75,7 +85,7 @@ def test_workers_continue_and_start_without_the_server(worker):
 
 def test_an_agent_that_waits_on_its_input_dies_with_its_launcher(worker):
     lingering = SCRIPT + "import time; time.sleep(60)"  # as Ray's does, once the head is gone
-    with worker(ray_agent.AGENT, lingering) as (launcher, report):
+    with worker(AGENT, lingering) as (launcher, report):
         assert report["forked"]
         fork = psutil.Process(report["pid"])
         while fork.status() != psutil.STATUS_SLEEPING:

@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from workflow.process import parent_death
-from workflow.runtime import dispatcher, ray_agent
+from workflow.runtime import dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.ray_private import launcher
 
 
 @pytest.mark.parametrize(("parent", "code"), [(os.getpid, 0), (os.getppid, 3)])
@@ -37,7 +38,7 @@ def test_a_timeout_runs_from_the_end_of_an_actors_start(monkeypatch, started_s, 
 
 
 def worker_command(**context):
-    described = [f"{ray_agent.CONTEXT}{json.dumps(context)}"] if context else []
+    described = [f"{launcher.CONTEXT}{json.dumps(context)}"] if context else []
     scripts = ["/ray/setup_worker.py", "/ray/default_worker.py"]
     return ["python", *scripts, "--node-id=1", *described, "--language=PYTHON"]
 
@@ -47,7 +48,7 @@ def test_a_worker_that_needs_only_variables_starts_without_rays_setup_script(var
     plain = {"command_prefix": [], "py_executable": "python", "env_vars": variables}
     command = worker_command(**plain if variables else {})
     expected = ["python", "/ray/default_worker.py", "--node-id=1"]
-    assert ray_agent.without_setup(command) == (expected, variables)
+    assert launcher.without_setup(command) == (expected, variables)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def test_a_worker_that_needs_only_variables_starts_without_rays_setup_script(var
 )
 def test_any_other_runtime_environment_is_left_to_ray(context):
     command = worker_command(**context)
-    assert ray_agent.without_setup(command) == (command, {})
+    assert launcher.without_setup(command) == (command, {})
 
 
 @pytest.mark.parametrize("module", ["workflow.ingest.transform_actor", "workflow.cli.app"])

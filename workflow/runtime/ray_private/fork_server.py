@@ -1,7 +1,7 @@
 """Import Ray and PyTorch once for all actors of a run on one machine.
 
 A server starts before the driver loads its plug-ins, and imports beside it. Each Ray worker is
-then a fork of it (see `ray_agent`), which starts at once and shares the memory of the modules. The
+then a fork of it (see `launcher`), which starts at once and shares the memory of the modules. The
 server runs no code of the user and computes nothing, so a fork inherits no thread pool. If it dies,
 the actors continue, and new ones start as ordinary processes.
 """
@@ -18,7 +18,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from workflow.process.signals import STOPS
-from workflow.runtime.ray_agent import FORK_SERVERS
+from workflow.runtime.ray_private.launcher import FORK_SERVERS
+from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_variables import LOCAL_RAY, NO_ROUTE_LOOKUP, OWN_RAY, QUIET
 from workflow.streams.sst.tuning import TUNABLES, reader_environment
 from workflow.utils import gpus
@@ -27,7 +28,7 @@ from workflow.utils.processes import PYTHON, python_environment
 if TYPE_CHECKING:
     from workflow.config.loader import Config
 
-SERVER_MODULE = "workflow.runtime.fork_server_main"
+SERVER_MODULE = "workflow.runtime.ray_private.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
 READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
@@ -37,6 +38,7 @@ KERNELS = "workflow.kernels"
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
 
 _servers: dict[str, str] = {}  # the malloc settings of each running one, by address
+_processes: list[subprocess.Popen[bytes]] = []
 
 
 def for_learners(config: Config) -> AbstractContextManager[None]:
@@ -52,10 +54,10 @@ def for_readers(config: Config) -> AbstractContextManager[None]:
 def _for_run(
     config: Config, modules: Sequence[str], environment: dict[str, str]
 ) -> AbstractContextManager[None]:
-    """The context is empty unless the run will start Ray."""
+    """The context is empty unless the run will start a tested version of Ray."""
     has_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
     several_threads = any(cpus >= 2 for cpus in config.cluster.cpus.values())  # for NumPy
-    if config.cluster.address is not None or has_ray or several_threads:
+    if config.cluster.address is not None or has_ray or several_threads or not is_tested():
         return nullcontext()
     if _expects_large_fields(config):
         modules = [*modules, KERNELS]
@@ -100,11 +102,19 @@ def running(modules: Sequence[str], environment: Mapping[str, str]) -> Iterator[
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     with server:
         _servers[address] = environment.get(TUNABLES, "")
+        _processes.append(server)
         try:
             yield
         finally:
             del _servers[address]
+            _processes.remove(server)
             server.kill()
+
+
+def stop() -> None:
+    """End the servers, so that further workers are ordinary processes. Forks continue."""
+    for server in _processes:
+        server.kill()
 
 
 def variables() -> dict[str, str]:

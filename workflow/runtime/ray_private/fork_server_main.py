@@ -1,6 +1,6 @@
-"""The process of `workflow.runtime.fork_server`.
+"""The process of `workflow.runtime.ray_private.fork_server`.
 
-python -m workflow.runtime.fork_server_main LISTENER_FD MODULE...
+python -m workflow.runtime.ray_private.fork_server_main LISTENER_FD MODULE...
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import sys
 from collections.abc import Mapping
 
 from workflow.process.parent_death import exit_with_pipe
-from workflow.runtime.ray_agent import AGENT, peer_of
+from workflow.runtime.ray_private.launcher import AGENT, peer_of
 
 # Libraries read these variables when they are loaded, so a fork cannot have other values.
 READ_ON_IMPORT = (

@@ -1,6 +1,6 @@
 """Run a raylet's agent or worker without needless imports, and let it die with the raylet.
 
-    python -I -S ray_agent.py PROGRAM [ARGUMENT ...]
+    python -I -S launcher.py PROGRAM [ARGUMENT ...]
 
 An orphaned agent otherwise tries for a minute to report the raylet's death to a head that is gone
 too, and a starting worker tries as long to connect. Only the standard library is imported, for a

@@ -392,7 +392,7 @@ class LearnerGroup(LearnerRegistry):
                 self.blame(node, f"its GPU raised an error: {error}")
         else:
             why = str(error)
-            self._replace(node, why, points=0 if why in DELIBERATE else LOSS)
+            self._replace(node, why, points=0 if why.startswith(DELIBERATE) else LOSS)
 
     def failed(self, node: ActorHandle, error: Exception) -> None:
         if isinstance(error, BillowError):
