@@ -337,6 +337,11 @@ def _tidy(
     for value in (*model.graph.input, *model.graph.output):
         value.type.tensor_type.shape.dim[0].dim_param = "rows"
         del value.metadata_props[:]
+    for stored in model.graph.initializer:
+        if stored.data_type == onnx.TensorProto.COMPLEX64:  # as PyTorch 2.10 leaves it
+            values = onnx.numpy_helper.to_array(stored)
+            parts = np.stack([values.real, values.imag], axis=-1)
+            stored.CopyFrom(onnx.numpy_helper.from_array(parts, stored.name))
     prune(model.graph)
     return model
 
