@@ -19,6 +19,7 @@ import billow
 
 HERE = Path(__file__).parent
 APIS = {file.parent.name: json.loads(file.read_text()) for file in sorted(HERE.glob("*/api.json"))}
+CONFIGS = {file.read_text(): file for file in sorted(HERE.glob("*/configs/*"))}  # each text once
 
 
 def command(*arguments):
@@ -57,7 +58,7 @@ def test_every_flag_exists(release, name, capsys):
 
 
 @pytest.mark.parametrize(
-    "config", sorted(HERE.glob("*/configs/*")), ids=lambda path: f"{path.parts[-3]}-{path.stem}"
+    "config", CONFIGS.values(), ids=lambda path: f"{path.parts[-3]}-{path.stem}"
 )
 def test_every_config_is_valid(config, monkeypatch):
     monkeypatch.chdir(HERE.parents[1])

@@ -101,7 +101,7 @@ def test_a_rule_need_not_bear_the_liars_that_are_set_aside(trim, broken):
 )
 def test_each_rejected_gradient_lowers_the_tolerance_by_one(rule_for):
     names = "abcdefgh"  # the others would also suffice for the configured tolerance
-    offers = [offer("a", values=np.full(50, np.inf)), *(offer(name, d=50) for name in names[1:])]
+    offers = [offer("a", values=np.full(50, np.nan)), *(offer(name, d=50) for name in names[1:])]
     usable = np.stack([one.values for one in offers[1:]])
     reducer = Reducer(rule=rule_for(2), quorum=1)
     receipt, update = reducer.reduce(4, offers, names)
