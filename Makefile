@@ -7,20 +7,27 @@ JOBS ?= 2
 # Tests start hundreds of interpreters, which must be allowed to cache their bytecode.
 TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
+IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
+SERIAL_FILES = $(shell grep -rl --include='test_*.py' mark.serial tests)
+SKIP = --skip-unchanged
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 
-.PHONY: run test test-slow kernels lint docs bench clean
+.PHONY: run test test-slow test-all kernels lint docs bench clean
 
 run: .venv/installed
 	$(BIN)/billow run $(CONFIG) --page
 
-# Together, `test` and `test-slow` run every test once. The markers are in tests/conftest.py.
+# The markers are in tests/conftest.py. Each test's time goes to build/reports/.
 test: lint kernels
-	$(PYTEST) -n $(JOBS) --dist loadfile -m "not slow and not serial"
+	$(PYTEST) $(IN_PARALLEL) -m "not slow and not serial" --junitxml=build/reports/fast.xml
 
 test-slow: kernels
-	$(PYTEST) -n $(JOBS) --dist loadfile -m "slow and not serial"
-	$(PYTEST) -m serial
+	$(PYTEST) $(SKIP) $(IN_PARALLEL) -m "slow and not serial" --junitxml=build/reports/slow.xml
+	$(PYTEST) $(SKIP) -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
+
+test-all: SKIP =
+test-all: docs test test-slow
+	.ci/versions
 
 kernels: .venv/installed-test
 	$(TEST_PYTHON) -m tests.support.compile_kernels

@@ -15,6 +15,8 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 
+pytest_plugins = ["tests.support.schedule", "tests.support.unchanged"]
+
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("billow")
