@@ -1,0 +1,35 @@
+"""The run of `billow init` on Ray. `.ci/versions` repeats it on the oldest and newest versions."""
+
+import pytest
+
+import billow
+from tests.support.command_line import started
+
+pytestmark = pytest.mark.slow
+
+EARLY = ("source.producer.first_step=20", "source.producer.last_step=400")  # a shorter simulation
+
+
+def test_it_trains_replaces_a_learner_resumes_and_exports(tmp_path):
+    def complete(*arguments):
+        with started(tmp_path, *arguments, cwd=tmp_path) as process:
+            assert process.wait() == 0, process.output()
+        return process.output()
+
+    (tmp_path / "my.yaml").write_text(complete("init"))
+    kill = "faults=[{at_step: 5, actor: learner-1}]"
+    complete("run", "my.yaml", *EARLY, kill, "limits.max_steps=20", "--out=run")
+    first = billow.load_run(tmp_path / "run").summary
+    assert (first["training_steps"], first["restarts"], first["frames_lost"]) == (20, 1, 0)
+
+    resumed = billow.resume(tmp_path / "run", "limits.max_steps=30", inline=True).summary
+    unbroken = billow.run(
+        tmp_path / "my.yaml", *EARLY, "limits.max_steps=30", out=tmp_path / "inline", inline=True
+    ).summary
+    assert resumed["training_steps"] == 30
+    assert resumed["weights_digest"] == unbroken["weights_digest"]
+    assert resumed["loss_last"] < resumed["loss_first"]
+
+    complete("export", "run", "--out=model.safetensors")
+    weights = billow.load_model(tmp_path / "model.safetensors").network.parameters()
+    assert all(values.isfinite().all() for values in weights)
