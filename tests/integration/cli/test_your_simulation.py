@@ -31,7 +31,8 @@ def test_a_first_try_on_a_live_stream_in_one_thread(mine, capsys):
     assert main(["check", "mine.yaml"]) == 0
     assert "a run waits 60 s for it" in capsys.readouterr().out.replace("\n", " ")
     command = [sys.executable, "-m", "workflow.cli", "replay", str(RECORDING), "--plain"]
-    with subprocess.Popen([*command, "--stream", str(mine), "--every", "0.1"], cwd=ROOT) as writer:
+    command += ["--stream", str(mine), "--every", "0.5"]  # so that it outlasts the run
+    with subprocess.Popen(command, cwd=ROOT) as writer:
         try:
             run = ["run", "mine.yaml", "limits.max_steps=20", "--inline", "--plain", "--out", "r"]
             assert main(run) == 0
