@@ -27,7 +27,8 @@ sys.stdin.read()
 
 
 @pytest.fixture
-def worker(tmp_path):
+def worker(tmp_path, monkeypatch):
+    monkeypatch.setattr(fork_server, "_servers", {})  # those of `ray_session` would be preferred
     (tmp_path / "mine.py").touch()
 
     @contextmanager
