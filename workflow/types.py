@@ -143,6 +143,26 @@ class Domain:
         return [self.first[i] + k * self.shape[i] // count for k in range(count + 1)]
 
 
+class Dimension(NamedTuple):
+    """One axis of a record, over the whole domain.
+
+    Attributes:
+        axis: Its meaning: "x", "y", "z", "r", "component", "time" or "trajectory".
+        name: What the file calls it, such as "lon"; empty if it has no name.
+        size: Its length; 0 for times and trajectories.
+        origin: The first coordinate, if they are evenly spaced.
+        spacing: The difference between such coordinates.
+        values: Any other coordinates, or the labels of components.
+    """
+
+    axis: str
+    name: str = ""
+    size: int = 0
+    origin: float | None = None
+    spacing: float | None = None
+    values: tuple[float | str, ...] = ()
+
+
 class Span(NamedTuple):
     """A box's edges along one axis, counted from the start of the domain, and the domain's size."""
 
@@ -337,6 +357,9 @@ class Frame(_ReadOnlyArrays):
         parameters: The simulation's scalar parameters by name.
         summaries: By path, for the mesh components that a field transform has read.
         targets: Set by a time window.
+        dimensions: By record, for the fields whose file has names or coordinates for their axes.
+        interval: The iterations and seconds between the simulation's outputs, once they repeat.
+            For a joined frame, they are those of the secondary stream.
     """
 
     stream: str
@@ -352,6 +375,8 @@ class Frame(_ReadOnlyArrays):
     parameters: Mapping[str, float] = field(default_factory=dict)
     summaries: Mapping[str, FieldSummary] = field(default_factory=dict, repr=False)
     targets: Targets | None = field(default=None, repr=False)
+    dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict, repr=False)
+    interval: tuple[int, float] | None = field(default=None, repr=False)
 
     @property
     def key(self) -> Key:
