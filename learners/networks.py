@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.context import LossContext
+from learners.context import LossContext, context_tensors
+from learners.data.inputs import collated, field_names, to_tensors
+from learners.data.prefetch import DeviceCopy
 from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.protocols import Model
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.runtime.failures import explain_failure
 from learners.state.snapshots import remember_constants
+from workflow import ragged
 from workflow.context_arrays import HISTORY, STEP, without_context
 from workflow.errors import ConfigError
 from workflow.model_abilities import ModelAttributes, Predicts, supports, takes_context
+from workflow.types import Array
 from workflow.windows.steps import TARGET, count_steps
 
 MAX_PARAMETERS = 2**31
@@ -31,13 +37,14 @@ T = TypeVar("T")
 def build_network(model: Model, seed: int) -> nn.Module:
     """Build the network with initial weights and constants that depend only on the seed.
 
-    Constants need not be checkpointed, because the run's seed regenerates them.
+    Constants need not be checkpointed, because the run's seed regenerates them. A model's own
+    `network_seed` takes its place.
 
     Raises:
         ConfigError: The model does not build a module with parameters.
     """
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    own = getattr(model, "network_seed", None)
+    with _seeded_everywhere(seed if own is None else own):
         network = model.build()
     if not isinstance(network, nn.Module) or not list(network.parameters()):
         raise ConfigError(
@@ -47,6 +54,21 @@ def build_network(model: Model, seed: int) -> nn.Module:
     network = unwrap_compiled(network)
     remember_constants(network)
     return network
+
+
+@contextmanager
+def _seeded_everywhere(seed: int) -> Iterator[None]:
+    """Temporarily seed the global generators of torch, NumPy and Python."""
+    numpy_state, python_state = np.random.get_state(), random.getstate()
+    try:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            np.random.seed(seed % 2**32)
+            random.seed(seed)
+            yield
+    finally:
+        np.random.set_state(numpy_state)
+        random.setstate(python_state)
 
 
 @contextmanager
@@ -159,6 +181,24 @@ def read_numbers(tensors: Sequence[Tensor]) -> list[float]:
     remote = [t.detach().reshape(()).double() for t in tensors if not t.is_cpu]
     values = iter(torch.stack(remote).tolist() if remote else ())
     return [t.item() if t.is_cpu else next(values) for t in tensors]
+
+
+def model_tensors(
+    model: Model,
+    arrays: Mapping[str, Array],
+    *,
+    where: str,
+    device: torch.device,
+    step: int,
+    copies: dict[str, DeviceCopy] | None = None,
+) -> dict[str, Tensor]:
+    """Return a normalised batch as a model's input; raise DataError if an array is invalid."""
+    if ragged.is_ragged(arrays):
+        batch: dict[str, Tensor] = collated(model, ragged.split(arrays), where=where, device=device)
+        return batch
+    return context_tensors(arrays, step) | to_tensors(
+        arrays, model.needs(), where=where, device=device, masked=field_names(model), copies=copies
+    )
 
 
 def loss_terms(

@@ -58,7 +58,8 @@ class Supervised:
         autocast: Run `forward` in this precision. Weights and loss stay float32.
         init_from: File or run folder with the initial weights; see `learners.replica.pretrained`.
         device: "auto" uses the learner's GPU if it has one.
-        keep_statistics: Normalise with the statistics of `init_from` instead of new ones.
+        keep_statistics: Keep the normalisation and the typical change of `init_from` instead of
+            estimating new ones. By default they are kept if it is a Billow model.
         pushforward: Train on a random number of a sample's steps, with the gradient through the
             last of them only (Brandstetter, Worrall and Welling 2022).
         noise: Standard deviation of the noise that is added to the normalised input frames in
@@ -71,6 +72,7 @@ class Supervised:
         memory: Give the network this many Legendre coefficients in place of all input frames but
             the latest; see `learners.components.field_memory`.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
+        network_seed: Seeds the network's constructor. A run sets it to that of `init_from`.
     """
 
     network: Call
@@ -82,13 +84,14 @@ class Supervised:
     device: Literal["auto", "cpu"] = "auto"
     collate: Call | None = None
     arrays: tuple[str, ...] | None = None
-    keep_statistics: bool = False
+    keep_statistics: bool | None = None
     pushforward: bool = False
     noise: float = 0.0
     predict_change: bool = False
     segment: int | None = None
     memory: int | None = None
     input_frames: int = 0
+    network_seed: int | None = None
 
     def __post_init__(self) -> None:
         if not 0 <= self.noise < float("inf"):
@@ -261,7 +264,7 @@ class Supervised:
             target = now[TARGET]
             valid = now.get(TARGET + VALID)
             latest = rollout.latest_frame().detach()
-            if learns_change and step == 0:
+            if learns_change and step == 0 and not self.keep_statistics:
                 update_change_scale(network, target - latest, valid)
             if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()

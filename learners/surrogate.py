@@ -20,7 +20,7 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, TypeVar
@@ -37,6 +37,7 @@ from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
 from learners.inference.fill_values import without_fills
 from learners.inference.rollout import input_frames, roll_out
+from learners.inference.self_check import verify, verify_weights
 from learners.networks import (
     build_network,
     infer,
@@ -51,6 +52,7 @@ from learners.supervised import Supervised
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs
 from workflow.context_arrays import context_of, statistics, without_context
+from workflow.contract import DataContract
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.model_abilities import (
@@ -59,6 +61,8 @@ from workflow.model_abilities import (
     ModelAttributes,
     wants_context,
 )
+from workflow.protocols import SELF_CHECK
+from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -238,7 +242,12 @@ class Surrogate:
     def masks(self) -> bool:
         """Whether the model was trained with invalid cells. Otherwise NaN is not replaced."""
         in_samples = (flag for name, flag in self.moments.items() if name.endswith("/masked"))
-        return bool((self.about.get("source") or {}).get("masked") or any(in_samples))
+        return self.contract.masked or any(in_samples)
+
+    @cached_property
+    def contract(self) -> DataContract:
+        """What is known of the data that the model was trained on."""
+        return DataContract.from_stored(self.about)
 
     def with_mask(self, name: str, output: Array, arrays: Mapping[str, Array]) -> Array:
         """Return the prediction of an array with NaN where its latest input frame is invalid."""
@@ -363,7 +372,7 @@ class Surrogate:
                 )
             exact = f"{name}/float64" in self.moments and np.asarray(given).dtype != np.float32
             array = np.ma.filled(np.ma.asarray(given, np.float64 if exact else np.float32), np.nan)
-            ready[name] = without_fills(array, self.about)
+            ready[name] = without_fills(array, self.contract.fill_values, self.about)
         return ready
 
     def array(self, name: str, tensor: Tensor) -> Array:
@@ -431,7 +440,8 @@ def export(place: Path, out: Path) -> dict[str, Any]:
         ConfigError: `out` cannot be written.
     """
     check_new_path(out)
-    _, arrays, about = contents(place)
+    checkpoint, arrays, about = contents(place)
+    verify_contents(arrays, about, checkpoint)
     write_file(out, serialise(arrays, about))
     return about
 
@@ -442,12 +452,19 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = inference_weights(state)
     about = build_header(facts, weights, moments) | source_facts(path)
+    about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
         **{EXAMPLE + name: array for name, array in _examples(path, about).items()},
     }
     return path, arrays, about
+
+
+def verify_contents(arrays: Mapping[str, Array], about: Mapping[str, Any], where: object) -> None:
+    """Warn if the model of `contents`, or one of its transforms, is not the trained one."""
+    verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
+    plugin_code.warn_of_changed_transforms(about)
 
 
 def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:
@@ -478,7 +495,7 @@ def require_onnx(*more: str) -> None:
 
 
 def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
-    """Load a file written by `billow export`.
+    """Load a file written by `billow export`, and warn if it no longer computes what it did.
 
     Args:
         path: The safetensors or ONNX file.
@@ -488,6 +505,13 @@ def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
     Raises:
         CheckpointError: The file is not a valid export or names an untrusted plug-in.
     """
+    return load_checked(path, trust, verify)
+
+
+def load_checked(
+    path: str | Path, trust: str | tuple[str, ...], check: Callable[..., None]
+) -> Surrogate:
+    """Like `load`, with another function in place of the self-check's `verify`."""
     arrays, about, graph = _read(Path(path))
     packages = (trust,) if isinstance(trust, str) else tuple(trust)
 
@@ -495,13 +519,18 @@ def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
         with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
             return make(*arguments, where=str(path))
 
+    def build() -> Surrogate:
+        built = guarded(assemble, arrays, about)
+        check(built.model, built.network, about, path)
+        return built
+
     if graph is None:
-        return guarded(assemble, arrays, about)
+        return build()
     runs: Surrogate = resolve_name(f"{DEPLOY}.onnx_file:OnnxSurrogate")(
         graph,
         arrays,
         about,
-        build=partial(guarded, assemble, arrays, about),
+        build=build,
         build_normaliser=partial(guarded, _build_normaliser, about),
     )
     return runs

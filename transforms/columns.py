@@ -27,6 +27,8 @@ class Columns:
         name: Name of the output array, (n, len(records)) float32.
     """
 
+    converts_units = "to SI"
+
     species: str = "e"
     records: tuple[str, ...]
     add_offset: bool = True

@@ -20,6 +20,7 @@ from transforms import meshes
 from transforms.invalid_cells import inspect_fields
 from workflow import stored
 from workflow import transform_abilities as abilities
+from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
 from workflow.protocols import Transform
@@ -41,6 +42,7 @@ EXACT = "If their difference matters, set float64: true."
 class _FieldStage:
     reads_only_needs = True
     has_fields = True
+    converts_units = "to SI"
 
     def needs(self) -> tuple[str, ...]:
         return ()
@@ -179,6 +181,11 @@ class NextStep(_FieldStage):
 
     def units(self) -> Mapping[str, str]:
         return dict.fromkeys(self.makes(), f"{', '.join(self.records)} in SI units")
+
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        target = source.channels(self.records)
+        inputs = target * self.history + source.channels(self.given)
+        return {INPUT: ArrayMeaning(inputs), TARGET: ArrayMeaning(target)}
 
     def defaults(self, chain: Sequence[Transform]) -> dict[str, Any]:
         every = VALIDATE_EVERY * max(1, self.history + self.unroll - 1)
@@ -328,6 +335,12 @@ class Parameters(_FieldStage):
             steps = [values.astype(np.float32) for values in steps]
         first_given = targets.first_given if unrolled else len(array)
         return _with(frame, {self.append_to: _with_constants(array, first_given, steps)})
+
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        names = source.parameters if self.names is None else self.names
+        own = (*map(Channel, names), *[Channel("time", "s")] * self.time)
+        earlier = source.channels(self.takes())
+        return {self.append_to or self.name: ArrayMeaning(earlier + own)}
 
     def with_names(self, trained: Sequence[str]) -> Parameters:
         """Return the stage that takes a trained model's parameters, whichever others there are."""

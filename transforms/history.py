@@ -13,6 +13,7 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Frame
 from workflow.windows import Instant, OutputPeriod
+from workflow.windows.period import own_iteration
 
 Past = deque[tuple[int, Array]]  # iteration, values; oldest first
 
@@ -68,23 +69,24 @@ class History:
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         now = frame.arrays[self.of]
-        period = self.period or self._infer_period(frame)
+        number = own_iteration(frame.member) if frame.member else frame.iteration
+        period = self.period or self._infer_period(frame.stream, number)
         past = self._past.setdefault((frame.stream, frame.box.index), deque(maxlen=self.steps))
-        if past and frame.iteration - past[-1][0] != period:
+        if past and number - past[-1][0] != period:
             past.clear()
-        past.append((frame.iteration, np.array(now)))
+        past.append((number, np.array(now)))
         while len(past) > 1 and past[1][0] - past[0][0] != period:
             past.popleft()  # it was accepted before the period was known
         known = [values for _, values in past]
         history = np.stack([known[0]] * (self.steps - len(known)) + known)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: history})
 
-    def _infer_period(self, frame: Frame) -> int | None:
-        inferred, period = self._periods.get(frame.stream, (OutputPeriod(), None))
-        inferred = inferred.after(Instant(frame.iteration, 0.0))
+    def _infer_period(self, stream: str, number: int) -> int | None:
+        inferred, period = self._periods.get(stream, (OutputPeriod(), None))
+        inferred = inferred.after(Instant(number, 0.0))
         if inferred.confirmed:
             period = inferred.confirmed.iteration
         elif inferred.interval:
             period = min(inferred.interval.iteration, period or inferred.interval.iteration)
-        self._periods[frame.stream] = inferred, period
+        self._periods[stream] = inferred, period
         return period

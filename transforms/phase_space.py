@@ -17,6 +17,7 @@ from transforms.records import (
     weighting_of,
     weighting_power,
 )
+from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.positions import position_cells, position_m
 from workflow.streams.openpmd.step import StreamWarnings
@@ -49,6 +50,8 @@ class PhaseSpace:
             `Subsample(by="uniform")`; after a draw by weight it is always 1.
         name: Name of the output array, (n, 3 to 10) float32.
     """
+
+    converts_units = "normalises"
 
     species: str = "e"
     change: Literal["always", "never"] = "always"
@@ -96,6 +99,13 @@ class PhaseSpace:
         if self.weight:
             columns.append("weight [mean]")
         return {self.name: ", ".join(columns)}
+
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        vectors = ("u", "du") if self.change == "always" else ("u",)
+        columns = [Channel(f"{vector}_{axis}", "m c") for vector in vectors for axis in "xyz"]
+        columns += [Channel(axis, "box") for axis in self.position]
+        columns += [Channel("weight", "mean")] * self.weight
+        return {self.name: ArrayMeaning(tuple(columns))}
 
     @cached_property
     def _warnings(self) -> StreamWarnings:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most
+from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.types import Array, Box, Frame
 
 Float64 = NDArray[np.float64]
@@ -68,6 +69,9 @@ class LogSpectrum:
 
     def needs(self) -> tuple[str, ...]:
         return (self.record,)
+
+    def optional(self) -> tuple[str, ...]:
+        return DETECTOR_DIRECTION, DETECTOR_FREQUENCY  # for the model's contract
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
         return {self.name: (self.frequencies,)}

@@ -130,6 +130,13 @@ class ModelAttributes:
         return None if names is None else tuple(names)
 
 
+def network_seed(spec: Mapping[str, Any], seed: int) -> int:
+    """Return the seed with which a run built its network, from the model's stored spec."""
+    if isinstance(spec.get("model"), Mapping):  # it wraps another
+        return network_seed(spec["model"], seed)
+    return seed if spec.get("network_seed") is None else int(spec["network_seed"])
+
+
 def predicts_cloud(model: object) -> bool:
     """Return whether a model's `predict` infers its `cloud` from other `inputs`."""
     attributes = ModelAttributes(model)

@@ -31,6 +31,7 @@ from workflow.types import (
     Update,
 )
 
+SELF_CHECK = "self_check"  # an optional method of learners, and the key of its result
 LAST_STEP = "optimizer/last_step"  # in a learner's state: the training step of its last update
 
 # ---------------------------------------------------------------- sources

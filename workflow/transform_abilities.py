@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from workflow.ranges import RangeSampling
 from workflow.types import Array, Box, Dropped, Frame
 
 if TYPE_CHECKING:
+    from workflow.contract import ArrayMeaning, DataContract
     from workflow.plugins import Call
     from workflow.windows import TimeWindows
 
@@ -121,6 +122,23 @@ class SamplesBatches(Transform, Protocol):
 class DescribesUnits(Transform, Protocol):
     def units(self) -> Mapping[str, str]:
         """Describe the units of its outputs, by name, to users of the trained model."""
+
+
+class DescribesArrays(Transform, Protocol):
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        """Return the meaning of what it makes or extends, if that is not what it reads."""
+
+
+class ConvertsUnits(Transform, Protocol):
+    @property
+    def converts_units(self) -> Literal["to SI", "normalises"]:
+        """How it treats the units of its records. If it normalises them, any unit will do."""
+
+
+class HasDetector(Transform, Protocol):
+    @property
+    def detector(self) -> int:
+        """The index of the direction in which it observes all of the simulation's frequencies."""
 
 
 # ---------------------------------------------------------------- stages with a memory

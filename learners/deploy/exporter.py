@@ -24,9 +24,11 @@ from learners.deploy.reconstruction import (
     within_memory,
 )
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
+from learners.inference.self_check import record
 from learners.state.snapshots import WEIGHTS, copy_weights
 from workflow.context_arrays import context_of
 from workflow.errors import ConfigError, DataError
+from workflow.protocols import SELF_CHECK
 from workflow.types import Array
 
 if TYPE_CHECKING:  # ONNX is an extra
@@ -184,7 +186,7 @@ class Exporter:
             file = made.pop("original")
             files.write_file(out, file.content)
         else:
-            file = _File(self._arrays, self._about, graph, encoded)
+            file = _File(self._arrays, self._with_own_check(encoded), graph, encoded)
         made["exported"] = file
         table = {SIZE: {name: float(len(version.content)) for name, version in made.items()}}
         try:
@@ -202,6 +204,15 @@ class Exporter:
         self._note_costs(table)
         files.write_file(out, file.content)
         return file.about, table
+
+    def _with_own_check(self, encoded: Mapping[str, Encoded]) -> dict[str, Any]:
+        """Return the header, with the output of the compressed model in its self-check."""
+        about = dict(self._about)
+        if (encoded or "skipped" in about) and (check := about.pop(SELF_CHECK, None)):
+            file = _File(self._arrays, about, None, encoded)
+            compressed = files.assemble(file.arrays, file.about, cpu=True)
+            about |= record(compressed.model, compressed.network, [check["input"]])
+        return about
 
     def _measure(self, made: Mapping[str, _File]) -> dict[str, dict[str, float]]:
         versions = {}

@@ -19,6 +19,7 @@ from learners.components.distances import Sliced
 from learners.deploy.methods import declared_methods
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
 from learners.inference.fill_values import without_fills
+from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
 from workflow import plugins, stored
@@ -29,6 +30,7 @@ from workflow.protocols import Transform
 from workflow.ragged import refuse_collating
 from workflow.recipes import by_channel
 from workflow.scores import vortex_score
+from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.transform_abilities import Unrolls, augments, supports
 from workflow.types import Array
 from workflow.windows.rollout import Memory
@@ -87,7 +89,7 @@ class Predictor:
         if not self._methods:
             name = type(self._model).__name__
             log.warning("%s has no `predict`, so only scores are written.", name)
-        if not self.about.get("source") and any(
+        if not self.contract.components and any(
             s.get("use") == PARAMETERS and s.get("names") is None for s in self.about["transforms"]
         ):
             log.warning(
@@ -116,10 +118,18 @@ class Predictor:
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
         with _naming_the_flag(), deterministic_torch(self._threads):
-            self._surrogate = surrogate.load(path, trust=self._trust)
+            self._surrogate = surrogate.load_checked(path, self._trust, lambda *_: None)
             if self._recurrent:
                 self._surrogate, self.memory = self._surrogate.recurrent()
         self.about, self.masks = self._surrogate.about, self._surrogate.masks
+        self.contract = self._surrogate.contract
+
+    def verify(self, where: object) -> None:
+        """Warn if the model or its transforms are not those of the training. A graph stays."""
+        if "onnx" not in self.about:
+            verify(self._surrogate.model, self._surrogate.network, self.about, where)
+        self.chain()  # loads their files
+        warn_of_changed_transforms(self.about)
 
     def surrogate(self) -> surrogate.Surrogate:
         """Return the model; raise CheckpointError if its code is not trusted."""
@@ -202,7 +212,12 @@ class Predictor:
 
         @cache
         def seen(name: str) -> Any:
-            return self._normalised(name, without_fills(np.asarray(arrays[name])[None], self.about))
+            return self._normalised(
+                name,
+                without_fills(
+                    np.asarray(arrays[name])[None], self.contract.fill_values, self.about
+                ),
+            )
 
         def novelty(name: str) -> float:
             known = self._rms_from_moments(name, arrays[name])

@@ -17,6 +17,7 @@ from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
 from learners.surrogate import Surrogate
 from workflow.context_arrays import context_of
+from workflow.contract import DataContract
 from workflow.errors import DataError
 from workflow.scores import crps
 from workflow.types import Array
@@ -80,7 +81,7 @@ def make_surrogate(
     return Surrogate(
         model=model,
         network=with_weights(build_network(model, seed), state).eval(),
-        about={"source": {"masked": True}, "seed": seed, "step": step},
+        about={**DataContract(masked=True).to_stored(), "seed": seed, "step": step},
         examples={},
         normaliser=normaliser,
         moments=moments,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,13 +13,12 @@ from workflow.windows.tracks import MIN_FILL
 FIELDS = "transforms.fields:"
 
 
-def without_fills(array: Array, about: Mapping[str, Any]) -> Array:
-    """Return fields (batch, channels, *grid) with NaN for the fill values in an export's header.
+def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]) -> Array:
+    """Return fields (batch, channels, *grid) with NaN for the fill values of an exported model.
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
     channel. A uniform channel, such as a parameter, has no fill values.
     """
-    fills = (about.get("source") or {}).get("fill_values", ())
     if not fills or array.ndim < 3:
         return array
     specs, grid = about.get("transforms", ()), tuple(range(2, array.ndim))

@@ -10,6 +10,7 @@ import numpy as np
 
 from learners.components.field_memory import RecurrentMemory
 from learners.inference.fill_values import without_fills
+from workflow.contract.description import DataContract, Interval
 from workflow.errors import DataError
 from workflow.types import Array
 from workflow.windows.rollout import Rollout
@@ -52,10 +53,11 @@ def roll_out(
     shape = (len(state), steps)
     grid = state.shape[2:]
     fields = [] if given is None else [_given_fields(given, shape, grid)]
-    stages = _parameter_stages(about, window, parameters, time_s, shape)
+    contract = DataContract.from_stored(about)
+    stages = _parameter_stages(about, contract, window, parameters, time_s, shape)
     if memory:
         _check_state(state, history, len(memory.means))
-        state = without_fills(state, about)
+        state = without_fills(state, contract.fill_values, about)
     rollout = Rollout(state, history, memory)
     outputs = []
     for step in range(steps):
@@ -100,6 +102,7 @@ def _given_fields(given: Array, shape: tuple[int, int], grid: tuple[int, ...]) -
 
 def _parameter_stages(
     about: Mapping[str, Any],
+    contract: DataContract,
     window: Mapping[str, Any],
     parameters: Mapping[str, Any],
     time_s: Any,
@@ -113,10 +116,10 @@ def _parameter_stages(
             continue
         names = spec["names"]
         if names is None:
-            names = (about.get("source") or {}).get("parameters", sorted(parameters))
+            names = contract.parameters if contract.components else sorted(parameters)
         columns = _parameters(names, parameters, shape)
         if spec["time"]:
-            columns.append(_times(time_s, about, window, shape))
+            columns.append(_times(time_s, contract.step, window, shape))
         stages.append((spec, np.stack(columns, axis=-1)))
         unused -= set(names)
     if unused:
@@ -134,7 +137,7 @@ def _parameters(
 
 
 def _times(
-    time_s: Any, about: Mapping[str, Any], window: Mapping[str, Any], shape: tuple[int, int]
+    time_s: Any, step: Interval | None, window: Mapping[str, Any], shape: tuple[int, int]
 ) -> Array:
     """Return the time at the end of each step, (samples, steps)."""
     if time_s is None:
@@ -142,12 +145,12 @@ def _times(
     times_s = _by_step("time_s", np.asarray(time_s, np.float64), shape)
     if np.shape(time_s)[1:] == shape[1:]:
         return times_s
-    if np.ndim(time_s) > 1 or not about.get("period") or window.get("tolerance", 0) is None:
+    if np.ndim(time_s) > 1 or not step or window.get("tolerance", 0) is None:
         raise DataError(
             f"rollout needs time_s at the end of each step, with shape {shape}. The initial time, "
             "a number or (samples,), is enough only for a model with a fixed time step."
         )
-    step_s = window["stride"] * (window.get("interval_s") or about["period"][1])
+    step_s = window["stride"] * (window.get("interval_s") or step[1])
     return np.asarray(times_s + step_s * np.arange(1, shape[1] + 1))
 
 

@@ -15,10 +15,10 @@ from learners.surrogate import EXAMPLES, Surrogate, build_header
 from workflow import ragged
 from workflow.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
 from workflow.context_arrays import is_context, with_parameters
+from workflow.contract import DataContract
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, show
 from workflow.state.images import MAX_BYTES
-from workflow.state.source_facts import WINDOWS
 from workflow.stored import fetched
 from workflow.streams.global_state import GlobalState
 from workflow.types import Array
@@ -81,7 +81,10 @@ class Callbacks:
         self, request: CallbackRequest, weights: Arrays, network: nn.Module
     ) -> tuple[Surrogate, Any]:
         facts = {**request.facts, "step": request.step}
-        about = build_header(facts, weights, request.moments) | facts[WINDOWS]
+        about = (
+            build_header(facts, weights, request.moments)
+            | DataContract.from_stored(facts).to_header()
+        )
         needs = self._model.needs()
         needed = [
             {name: array for name, array in sample.items() if name in needs or is_context(name)}

@@ -10,14 +10,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.context import context_tensors
-from learners.data.inputs import collated, field_names, to_tensors
 from learners.data.prefetch import DeviceCopy
+from learners.inference import self_check
 from learners.networks import (
     build_network,
     eval_mode,
     infer,
     loss_terms,
+    model_tensors,
     on_cpu,
     seeded_rng,
     wants_gpu,
@@ -78,6 +78,7 @@ class ModelReplica:
         self._has_tail = not (gradients_only or ModelAttributes(model).gradients_only)
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
         self._placement = device or ("cuda" if wants_gpu(model) else None)
+        self._check_inputs: list[self_check.Encoded] = []  # from the first batch
         self._reset()
 
     # ------------------------------------------------------------ construction
@@ -97,6 +98,7 @@ class ModelReplica:
             ragged.collates(self._model) or wants_context(self._model)
         ):
             self.prepare({name: np.zeros((1, *shape)) for name, shape in shapes.items()})
+            self._check_inputs = []
         else:
             self._try_optimizer()
         self._sized_by_data = not self.size
@@ -125,6 +127,7 @@ class ModelReplica:
 
     def prepare(self, arrays: Mapping[str, Array]) -> None:
         """Initialise any lazy layers from a batch (samples, ...), so that `size` is known."""
+        self._check_inputs = self._check_inputs or self_check.condense(arrays)
         if not self.size:
             self._materialise(self._network, arrays)
             self._attach()
@@ -174,19 +177,12 @@ class ModelReplica:
         step: int | None = None,
     ) -> dict[str, Tensor]:
         """Return the model's input tensors; raise DataError if an array is invalid."""
-        where = f"{self.name}, {where}"
-        if ragged.is_ragged(arrays):
-            batch: dict[str, Tensor] = collated(
-                self._model, ragged.split(arrays), where=where, device=self.device
-            )
-            return batch
-        context = context_tensors(arrays, self.last_step + 1 if step is None else step)
-        return context | to_tensors(
+        return model_tensors(
+            self._model,
             arrays,
-            self._model.needs(),
-            where=where,
+            where=f"{self.name}, {where}",
             device=self.device,
-            masked=field_names(self._model),
+            step=self.last_step + 1 if step is None else step,
             copies=copies,
         )
 

@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 from torch import nn
 
 from learners.components.change_scale import BUFFER
+from learners.inference.self_check import verify
+from learners.networks import build_network, on_cpu
 from learners.runtime.compiled import plain_names
 from learners.state.snapshots import WEIGHTS, load_weights
 from learners.supervised import NetworkWithLoss
-from workflow.errors import ConfigError
+from workflow.compat import canonical_specs
+from workflow.errors import CheckpointError, ConfigError
+from workflow.model_abilities import network_seed
 from workflow.plugins import expand_path, shorten
+from workflow.protocols import SELF_CHECK
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
     read_checkpoint,
+    read_metadata,
     read_newest_valid,
 )
+from workflow.state.source_facts import source_facts
 from workflow.types import Array
 
 
@@ -81,6 +90,37 @@ def pretrained_moments(source: str) -> dict[str, Array]:
             "run folder, a checkpoint or an export."
         )
     return moments
+
+
+def pretrained_facts(source: str) -> dict[str, Any] | None:
+    """Return what a Billow model records, with its "normaliser" and "network_seed", or None.
+
+    None of its plug-ins is imported. A source that cannot be read is left to `load_pretrained`.
+    """
+    path = Path(expand_path(source))
+    try:
+        if path.is_dir():
+            path = read_newest_valid(
+                best_or_all(path), lambda found: (read_metadata(found), found)
+            )[1]
+            facts = read_metadata(path) | source_facts(path)
+            kept = facts["kept"]
+            facts |= {"model": kept["learners.model"], "normaliser": kept["transforms.normaliser"]}
+        else:
+            with safe_open(path, framework="numpy") as file:
+                facts = json.loads((file.metadata() or {})["about"])
+    except (CheckpointError, KeyError, OSError, SafetensorError, ValueError):
+        return None
+    facts = canonical_specs(facts)
+    return {**facts, "network_seed": network_seed(facts["model"], facts.get("seed", 0))}
+
+
+def verify_pretrained(model: Any, facts: Mapping[str, Any]) -> None:
+    """Warn if a model with the weights of its `init_from` does not compute the same."""
+    if SELF_CHECK in facts:
+        network = build_network(model := on_cpu(model), facts["seed"])
+        load_pretrained(network, model.init_from)
+        verify(model, network, facts, "learners.model.init_from")
 
 
 def _read(path: Path) -> Mapping[str, Any]:

@@ -13,11 +13,13 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import field_names, to_tensors, without_cloud
+from learners.inference.self_check import record
 from learners.networks import eval_mode, infer, loss_terms, seeded_rng
 from learners.replica.callbacks import Callbacks
 from learners.replica.model_replica import ModelReplica
+from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
-from learners.state.snapshots import with_weights
+from learners.state.snapshots import view_weights, with_weights
 from workflow import ragged
 from workflow.callbacks import CallbackRequest, CallbackResults
 from workflow.context_arrays import without_context
@@ -123,6 +125,15 @@ class ValidatingReplica(ModelReplica):
         with self._evaluating(self._network):
             outputs = infer(partial(model.predict, self._network, tensors))
             return {name: t.detach().float().cpu().numpy().copy() for name, t in outputs.items()}
+
+    def self_check(self) -> dict[str, Any]:
+        """Return what a checkpoint of the present weights keeps for `self_check.verify`."""
+        if not self.size:
+            return {}
+        weights = view_weights(self._network) | (self._average.views() if self._average else {})
+        with torch_threads(self._threads):
+            network = with_weights(self._network, inference_weights(weights))
+            return record(self._model, network, self._check_inputs)
 
     def run_callbacks(
         self, request: CallbackRequest, state: Mapping[str, Array] | None = None

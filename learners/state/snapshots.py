@@ -113,6 +113,13 @@ def load_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> None:
 
 def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.nn.Module:
     """Copy the network and load the state's weights; raise CheckpointError on a mismatch."""
+    twin = copy_network(network)
+    load_weights(twin, state)
+    return twin
+
+
+def copy_network(network: torch.nn.Module) -> torch.nn.Module:
+    """Return an independent copy."""
     # deepcopy rejects lazy buffers, and computed attributes such as that of weight_norm.
     memo: dict[int, Any] = {
         id(value): value.detach().clone()
@@ -125,9 +132,7 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
         for b in network.buffers()
         if is_lazy(b)
     }
-    twin = copy.deepcopy(network, memo)
-    load_weights(twin, state)
-    return twin
+    return copy.deepcopy(network, memo)
 
 
 class OptimizerState:

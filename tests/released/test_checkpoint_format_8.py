@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import billow
+from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import list_checkpoints, read_metadata, verify_checkpoint
 
 
@@ -22,3 +23,17 @@ def test_the_run_ends_like_an_uninterrupted_one(tmp_path):
     whole = billow.run(run / "config.yaml", *settings, out=tmp_path / "whole", inline=True).summary
     assert (summary["damaged_frames"], summary["ledger"]) == (0, whole["ledger"])
     assert summary["loss_last"] == pytest.approx(whole["loss_last"], rel=1e-4)
+
+
+def test_a_fine_tuning_on_trajectories_keeps_its_split_and_its_moving_statistics(
+    tmp_path, monkeypatch
+):
+    stored = Path(__file__).with_name("checkpoint-format-8") / "trajectories.tar.xz"
+    with tarfile.open(stored) as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path)
+    billow.resume("run", f"source.contact={tmp_path}/sweep.h5", "limits.max_steps=9", inline=True)
+    summary = billow.resume("run", "limits.max_steps=null", inline=True).summary
+    samples = held_out_samples(list_checkpoints(Path("run"))[0])
+    assert {sample.member.index for sample in samples} == {1, 4, 7, 10}
+    assert summary["loss_last"] == pytest.approx(1.372233, rel=1e-4)  # uninterrupted, in format 8

@@ -1,6 +1,6 @@
 """The units that files state as text."""
 
-from workflow.windows.units import same_unit, seconds_in
+from workflow.contract.units import same_unit, seconds_in
 
 
 def test_powers_are_read_but_never_those_of_powers():

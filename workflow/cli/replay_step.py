@@ -11,6 +11,8 @@ import argparse
 import logging
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from workflow.config.loader import read_config
@@ -19,7 +21,7 @@ from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import plan
 from workflow.driver.source.recorder_main import archive_path
 from workflow.errors import CheckpointError, ConfigError
-from workflow.state.checkpoint import list_checkpoints
+from workflow.state.checkpoint import list_checkpoints, read_metadata
 from workflow.state.step_log import StepLog, read_step_log
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
@@ -109,6 +111,9 @@ def replay(
     if config.source.contact is not None and config.source.stream.engine == "sst":
         overrides += recording_overrides(folder, config.source.secondary_streams)
     built = plan(read_config(folder / "config.yaml", overrides))
+    for path in list_checkpoints(folder)[:1] if saved is None else ():
+        with suppress(CheckpointError):
+            built = replace(resume.as_begun(built, read_metadata(path)), contract=None)
     with tempfile.TemporaryDirectory(prefix="billow-") as place:
         out = Path(place) / "run"
         new = make_run_folder(out, "") if saved is None else resume.prepare_folder(saved, out)

@@ -91,6 +91,7 @@ class StateRequests:
 class DatasetSnapshot(DataSnapshot):
     """A snapshot with the steps that some rank has yet to read."""
 
+    contract: Mapping[str, Any]  # as it is stored
     served: int
     unread: Mapping[int, Sequence[Any]]  # each rank's (batch, moments), by step
 
@@ -132,7 +133,8 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> DatasetSnapshot:
         served, unread = self._exchange.unread()
-        return DatasetSnapshot(**vars(data), served=served, unread=unread)
+        contract = self._data.ingest.in_flight.contract().to_stored()
+        return DatasetSnapshot(**vars(data), contract=contract, served=served, unread=unread)
 
     def _write(self, snapshot: DatasetSnapshot) -> None:
         run = self._data
@@ -145,7 +147,11 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
                 step=snapshot.step,
                 state={},
                 moments=snapshot.moments,
-                facts={"token": token, "kept": resume.fixed_settings(run.plan)},
+                facts={
+                    "token": token,
+                    "kept": resume.fixed_settings(run.plan),
+                    **snapshot.contract,
+                },
                 keep=len(list_checkpoints(run.folder)) + 1,  # the user may hold any of the states
                 rest=ResumeState(arrays=arrays, plain=plain),
                 run_tasks=self._shard_io.run,

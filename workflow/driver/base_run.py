@@ -27,6 +27,7 @@ from workflow.driver.ingest import build_ingest
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.monitoring.caches import CacheStarter
 from workflow.driver.planning.plan import Plan
+from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
@@ -80,7 +81,7 @@ class BaseRun(ABC):
         saved: resume.LoadedCheckpoint | None,
         signals: bool,
     ) -> None:
-        self.plan = plan
+        plan = self.plan = plan if saved is None else resume.as_begun(plan, saved.facts)
         self.folder = folder
         self.inline = inline
         self._saved = saved
@@ -99,6 +100,10 @@ class BaseRun(ABC):
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
         )
         self._fixed_set: FixedSet | None = None
+        self._pretrained: PretrainedCheck | None = None
+        if plan.pretrained is not None and saved is None:
+            self._pretrained = PretrainedCheck(plan.pretrained, keeps_statistics=bool(plan.moments))
+        self._compared: object = None  # what those two were last compared with
         self._signals = signals
         self._stop = StopRequests()
         self.status = "failed"
@@ -285,11 +290,14 @@ class BaseRun(ABC):
             checkpointed=partial(resume.newest_replay_state, executor, self.folder),
         )
         self.feed.moments = plan.moments
-        if self._fixed_set is not None:
-            samples = self._fixed_set.take_samples(executor, store=stores_frames(plan))
-            self.validator.windows.fix(samples)
+        self._fix_validation_samples()
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
+
+    def _fix_validation_samples(self) -> None:
+        if self._fixed_set is not None:
+            samples = self._fixed_set.take_samples(self.executor, store=stores_frames(self.plan))
+            self.validator.windows.fix(samples)
 
     @abstractmethod
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
@@ -367,12 +375,26 @@ class BaseRun(ABC):
             resume.count_gap(self)
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
-        if self._fixed_set is not None and self.ingest.in_flight.ordered is not None:
-            windows = self.ingest.in_flight.ordered.windows
-            self._fixed_set.compare_with(windows, has_ended=self.ingest.over())
+        if self._fixed_set or self._pretrained:
+            self._compare_contracts()
         self.validator.windows.collect(self.executor, self.feed.held_out)
         self._memory.turn()
         self._caches.turn()
+
+    def _compare_contracts(self) -> None:
+        """Hold `init_from` and `validation.data` against what is known of the training data."""
+        in_flight = self.ingest.in_flight
+        contract = in_flight.contract()
+        step = in_flight.ordered.windows.step if in_flight.ordered else None
+        if step is not None and not (step.confirmed or self.ingest.over()):
+            step = None
+        if not in_flight.outcomes.samples or (contract, step) == self._compared:
+            return
+        self._compared = contract, step
+        if self._pretrained is not None:
+            self._pretrained.compare(contract)
+        if self._fixed_set is not None and self._fixed_set.conform(contract, step):
+            self._fix_validation_samples()
 
     def _at_step_limit(self) -> bool:
         limit = self.config.limits.max_steps

@@ -2,6 +2,7 @@
 
 config.yaml     the resolved config
 manifest.json   versions, seed, plug-ins, host facts
+code/           copies of the user's plug-in files, which are never imported
 journal/        *.jsonl, one file per process
 checkpoints/    weights, optimizer, normalisation
 recording/      an archive for each restart of the stream, if source.record is set
@@ -32,6 +33,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import encode
+from workflow.state.plugin_code import copy_code
 from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
 
@@ -76,6 +78,7 @@ def _claim(folder: Path) -> bool:
 def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) -> None:
     """Write config.yaml and manifest.json. The manifest lists earlier starts of a resumed run."""
     _write_atomically(folder / "config.yaml", dump_config(plan.config))
+    copy_code(plan.config.model_dump(mode="json"), folder)
     plug_ins = {
         "producer": plan.producer,
         "chain": plan.chain,

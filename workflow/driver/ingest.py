@@ -11,6 +11,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
+from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.members import MemberIngest
 from workflow.ingest.ordered import OrderedStages
@@ -61,6 +62,7 @@ def build_ingest(
         stores_frames=stores_frames(plan),
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
+        check=ContractCheck(plan.chain, plan.contract),
     )
 
 

@@ -32,7 +32,8 @@ class KeepsStatistics(Protocol):
     """A model that may be normalised with the statistics of its pretrained weights."""
 
     @property
-    def keep_statistics(self) -> bool: ...
+    def keep_statistics(self) -> bool:
+        """None or absent leaves it to the run."""
 
 
 class ComputesGradients(Protocol):

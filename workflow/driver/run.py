@@ -8,12 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from workflow import plugins
 from workflow.driver.base_run import BaseRun
 from workflow.driver.checkpoints import catch_up, ending, resume
 from workflow.driver.checkpoints.checkpointer import (
     Checkpointer,
     checkpoint_metadata,
-    describe_windows,
+    describe_data,
 )
 from workflow.driver.checkpoints.divergence import find_divergence
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
@@ -31,6 +32,8 @@ from workflow.runtime.executor import (
     Executor,
 )
 from workflow.runtime.faults import FaultInjector
+from workflow.state.checkpoint import inference_weights
+from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
@@ -113,12 +116,13 @@ class Run(BaseRun):
             learners=self.learners,
             windows=self.validator.windows,
             normaliser=self.plan.normaliser,
-            describe=lambda: checkpoint_metadata(self.plan, "") | describe_windows(self),
+            describe=lambda: checkpoint_metadata(self.plan, "") | describe_data(self),
             first_step=self._first_step or 0,
         )
 
     def _train(self) -> None:
         self._telemetry = start_telemetry(self)
+        self._check_model()
         facts = self._saved.facts if self._saved else None
         if self._saved is not None:
             self._restoring = True
@@ -143,6 +147,17 @@ class Run(BaseRun):
             )
             raise
         ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))
+
+    def _check_model(self) -> None:
+        """Warn if the model that is resumed, or that of `init_from`, is no longer the same."""
+        model, saved = self.plan.model, self._saved
+        if saved is not None:
+            warn_of_changed_transforms(saved.facts)
+            verify = plugins.load("learners.inference.self_check:verify_weights", "learners")
+            verify(model, inference_weights(saved.state), saved.facts, saved.path)
+        elif self.plan.pretrained is not None:
+            verify = plugins.load("learners.replica.pretrained:verify_pretrained", "learners")
+            verify(model, {**self.plan.pretrained, "seed": self.config.seed})
 
     def _catch_up(self, steps: catch_up.CatchUp) -> None:
         """Read the data again that the weights of an incomplete checkpoint were trained on."""

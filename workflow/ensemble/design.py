@@ -11,9 +11,10 @@ import numpy as np
 
 from workflow.config.loader import Config
 from workflow.ensemble.space import ParameterSpace, grid_values
+from workflow.holdout import holds_out_member
 from workflow.types import Array
 
-POINTS, SEEDS, HELD_OUT, PROPOSALS = range(4)  # independent random streams
+POINTS, SEEDS, PROPOSALS = 0, 1, 3  # independent random streams, beside `holdout.PURPOSE`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +42,7 @@ class Design:
         self._seed = config.seed
         self.space = ParameterSpace(self._ensemble.parameters)
         self.size = self._ensemble.size
-        self._every = max(2, min(config.validation.every, self.size))
+        self._every = config.validation.every
         self._holds_out = self.size > 1 and not config.validation.data
 
     def rng(self, *purpose: int) -> np.random.Generator:
@@ -62,14 +63,12 @@ class Design:
         else:
             point = self._points[index].tolist()
             parameters = self.space.parameters(point)
-        # A fixed stride would hold out a whole region of a grid or a Sobol sequence.
-        block, place = divmod(index, self._every)
-        chosen = int(self.rng(HELD_OUT, block).integers(self._every))
+        chosen = holds_out_member(index, every=self._every, seed=self._seed, count=self.size)
         return MemberSpec(
             index=index,
             parameters=parameters,
             seed=1 + (int(self.rng(SEEDS).integers(2**31)) + index) % (2**31 - 1),
-            held_out=self._holds_out and place == chosen,
+            held_out=self._holds_out and chosen,
             point=point,
         )
 

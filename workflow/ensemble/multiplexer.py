@@ -228,6 +228,11 @@ class Multiplexer:
             self._on_repeated(member.spec.index, member.outputs - running.skip, repeated)
             running.skip -= 1
             running.diverged = not running.skip and repeated.digest != member.digest
+            if running.diverged:
+                log.warning(
+                    "Member %d does not repeat its outputs, so no time window spans its restart.",
+                    member.spec.index,
+                )
         output = running.attempt.poll() if new and not running.skip else None
         if running.attempt.done:
             if not member.outputs:

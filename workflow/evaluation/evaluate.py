@@ -9,19 +9,19 @@ by dotted path like a plug-in.
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from workflow import plugins, ragged, streams
-from workflow.errors import ConfigError, DataError
+from workflow import plugins, ragged
+from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.evaluation.trained import TrainedRun, find_trained_run, load_export
-from workflow.ingest import chain as chains
-from workflow.ingest.offline import find_recordings
-from workflow.ingest.unseen_data import find_simulations, is_config, layout_of, read_simulations
-from workflow.types import Dropped, Sample
+from workflow.ingest.offline import each_frame
+from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.unseen_data import find_simulations, read_simulations
+from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
 from workflow.utils.progress import Progress
@@ -57,39 +57,26 @@ def make_samples(
         DataError: No box produces a sample.
     """
     found: list[list[Sample]] = [[] for _ in seeds]
-    dropped: list[Dropped] = []
-    for _, frames in read_simulations(paths, trained.chain, trained.config, name):
-        # Transforms may be stateful, so each series and seed gets new ones.
-        new_chains = [trained.stages if augment else trained.chain for _ in seeds]
-        for frame in frames:
-            for samples, chain, seed in zip(found, new_chains, seeds, strict=True):
-                made = frame if isinstance(frame, Dropped) else chains.run(chain, frame, seed=seed)
-                if isinstance(made, Sample):
-                    samples.append(made)
-                else:
-                    dropped.append(made)
+    chain, contract = trained.stages if augment else trained.chain, trained.contract()
+    for series in read_simulations(paths, trained.chain, trained.config, name, contract=contract):
+        pipeline = Pipeline(chain, seed=seeds[0], contract=contract, where=series.path)
+        others = [pipeline.with_seed(seed) for seed in seeds[1:]]
+        frames = _also_to(each_frame(series.iterations), others, found[1:])
+        for sample in pipeline.samples(frames, series.report.records):
+            found[0].append(sample)
             screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} boxes")
-    if not found[0]:
-        raise _no_samples(paths[0], trained, dropped)
-    if dropped:
-        screen.print(
-            f"{len(dropped) // len(seeds)} boxes dropped; first reason: {dropped[0].reason}"
-        )
     return found
 
 
-def _no_samples(path: Path, trained: TrainedRun, dropped: Sequence[Dropped]) -> DataError:
-    records: Sequence[str] = ["others"]
-    if not is_config(path):
-        series = find_recordings(path)[0][0]
-        layout = layout_of(series, trained.chain, trained.config.source.layout)
-        records = streams.describe(series, layout=layout).records
-    why = f" First drop reason: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
-    return DataError(
-        f"{path}: no box produced a sample. The run's transforms need "
-        f"{', '.join(chains.required_records(trained.chain))}; the series contains "
-        f"{', '.join(records)}.{why} If the records are spread over several series, list them all."
-    )
+def _also_to(
+    frames: Iterator[Frame | Dropped], pipelines: Sequence[Pipeline], found: Sequence[list[Sample]]
+) -> Iterator[Frame | Dropped]:
+    """Yield the frames, and add what further pipelines make of them to their lists."""
+    for frame in frames:
+        yield frame
+        for pipeline, samples in zip(pipelines, found, strict=True):
+            if isinstance(made := pipeline.sample(frame), Sample):
+                samples.append(made)
 
 
 # ---------------------------------------------------------------- the command
@@ -158,7 +145,9 @@ def evaluate(
         evaluate_fields(
             trained,
             surrogate,
-            read_simulations(data, chain, config, TEST) if data else None,
+            read_simulations(data, chain, config, TEST, contract=trained.contract())
+            if data
+            else None,
             draws=draws,
             folder=folder,
             horizon=rollout,

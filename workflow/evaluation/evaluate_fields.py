@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,10 +13,12 @@ import numpy as np
 
 from workflow import plugins
 from workflow.context_arrays import without_context
+from workflow.contract import DataContract
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
+from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.trained_chain import for_trained_model, may_augment
 from workflow.ingest.unseen_data import Simulation
 from workflow.model_abilities import (
@@ -29,9 +31,9 @@ from workflow.model_abilities import (
 )
 from workflow.protocols import Transform
 from workflow.stored import fetched
-from workflow.types import Array, Dropped, Frame, Sample
+from workflow.types import Array, Sample
 from workflow.utils.progress import Progress
-from workflow.windows import NO_WINDOW, Instant, TimeWindows
+from workflow.windows import Instant, TimeWindows
 from workflow.windows.period import ANY_INTERVAL, INTERVAL
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
@@ -74,24 +76,19 @@ def evaluate_fields(
     target = ModelAttributes(surrogate.model).target
     window = plugins.load(f"{STAGES}:autoregressive_stage", "evaluate")(chain)
     history = window.history if window and target in window.makes() else 0
-    adapted = for_trained_model(chain, trained.source_facts())
-    windows = chains.time_windows(adapted)
+    contract = trained.contract()
+    pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
+    windows = pipeline().windows
     maker = next(stage for stage in chain if target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
+    contracts = [contract]  # of the model, and then of each series
     steps: Iterable[_Step]
     if simulations is None:
         samples = _validation_samples(trained.checkpoint)
         steps = list(_place(samples, windows, apart=may_augment(chain)))
         horizon = horizon or _reach(steps)
     else:
-        steps = (
-            step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))
-            for i, (path, frames) in enumerate(simulations)
-            for step in _place(
-                _transform(path, frames, adapted, target, names, seed=config.seed, screen=screen),
-                windows,
-            )
-        )
+        steps = _steps_of(simulations, pipeline, contracts)
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
     by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
@@ -114,6 +111,8 @@ def evaluate_fields(
             evaluation.add(arrays, step.trajectory, step.position, scored=step.scored)
             counts[step.simulation] += step.scored
             screen.turn(lambda: f"{counts.total()} samples evaluated")
+    if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
+        names = [channel.label for channel in contracts[-1].channels(names)]
     results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}
     kept = " that validation.max_samples has kept" if simulations is None else ""
     screen.print(f"{counts.total()} samples{kept}, from {len(counts)} simulation(s)")
@@ -169,43 +168,15 @@ def _validation_samples(checkpoint: Path) -> list[Sample]:
     return samples
 
 
-def _transform(
-    path: Path,
-    frames: Iterable[Frame | Dropped],
-    chain: Sequence[Any],
-    target: str,
-    names: list[str],
-    *,
-    seed: int,
-    screen: Progress,
-) -> Iterator[Sample]:
-    """Yield the samples of a series, and put the labels of the target's channels in `names`."""
-    chain = copy.deepcopy(chain)  # so that no window joins two series
-    maker = next(stage for stage in chain if target in stage.makes())
-    reads_the_stream = set(maker.needs()) <= set(chains.required_records(chain))
-    labels = maker if reads_the_stream and supports(maker, NamesChannels) else None
-    count = 0
-    dropped = Counter[str]()
-    for frame in frames:
-        made = chains.run(chain, frame, seed=seed) if isinstance(frame, Frame) else frame
-        if isinstance(made, Dropped):
-            dropped[made.reason] += 1
-            continue
-        if not count and labels is not None and isinstance(frame, Frame):
-            names[:] = labels.channel_names(frame)
-        count += 1
-        yield made
-    if not count:
-        if (windows := chains.time_windows(chain)) and windows.other_step:
-            raise DataError(f"{path}: {windows.step_mismatch()}")
-        raise DataError(
-            f"{path}: no box produced a sample. The run needs "
-            f"{', '.join(chains.required_records(chain))}."
-            + "".join(f" Most were dropped: {r}." for r, _ in dropped.most_common(1))
-        )
-    for reason, boxes in dropped.most_common(3):
-        if not reason.startswith(NO_WINDOW):
-            screen.print(f"{path}: {boxes} boxes dropped: {reason}")
+def _steps_of(
+    simulations: Iterable[Simulation], make: Callable[..., Pipeline], contracts: list[DataContract]
+) -> Iterator[_Step]:
+    """Yield the steps of each series, and then add its contract to the list."""
+    for i, series in enumerate(simulations):
+        pipeline = make(where=series.path)
+        for step in _place(series.samples(pipeline), pipeline.windows):
+            yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))
+        contracts.append(pipeline.contract)
 
 
 def _place(

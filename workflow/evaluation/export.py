@@ -25,6 +25,7 @@ from workflow.windows.steps import single_step
 log = logging.getLogger(__name__)
 
 CONTENTS = "learners.surrogate:contents"
+VERIFY = "learners.surrogate:verify_contents"
 PLAIN = "learners.surrogate:export"
 EXPORTER = "learners.deploy.exporter:Exporter"
 PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
@@ -109,6 +110,7 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
         if options.format != FORMATS[0] or options.encodes or options.skip_blocks:
             ragged.refuse_collating(model, "Export to ONNX or with compression")
         return ExportReport(plugins.load(PLAIN, "export")(checkpoint, out), {}, [])
+    plugins.load(VERIFY, "export")(arrays, about, checkpoint)
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation

@@ -23,21 +23,15 @@ from workflow.ingest.offline import find_generations, is_live
 from workflow.ingest.unseen_data import is_config, load_source
 from workflow.protocols import Arrival, Transform
 from workflow.streams.files.series import detect_engine
+from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.status import OVER
-from workflow.transform_abilities import species_of, supports
+from workflow.transform_abilities import HasDetector, species_of, supports
 from workflow.types import PER_TIME, Array, Frame, Series, SpectrumAxis
 
 log = logging.getLogger(__name__)
 
-FREQUENCY, DIRECTION = "DetectorFrequency", "DetectorDirection"
 ELECTRON_FREQUENCY = "producers.diagnostics:electron_frequency"  # loaded like a plug-in
-
-
-class HasDetector(Transform, Protocol):
-    @property
-    def detector(self) -> int:
-        """The index of the direction in which it observes all of the simulation's frequencies."""
 
 
 class RadiationSettings(Protocol):
@@ -149,17 +143,19 @@ def _first_iteration(path: Path) -> Iterator[Arrival | None]:
 
 
 def _read_detectors(arrival: Arrival) -> _Detectors | None:
-    records = [record for record in (FREQUENCY, DIRECTION) if record in arrival.offers()]
-    if FREQUENCY not in records:
+    records = [
+        record for record in (DETECTOR_FREQUENCY, DETECTOR_DIRECTION) if record in arrival.offers()
+    ]
+    if DETECTOR_FREQUENCY not in records:
         return None
     (frame,) = arrival.read(arrival.boxes[:1], records)
-    path = f"{FREQUENCY}/omega"
+    path = f"{DETECTOR_FREQUENCY}/omega"
     if not isinstance(frame, Frame) or path not in frame.units:
         return None
     if frame.units[path].dimension != PER_TIME:
         return None
     omega = frame.arrays[path].ravel().astype(np.float64) * frame.units[path].si
-    components = [frame.arrays.get(f"{DIRECTION}/{axis}", np.empty(0)) for axis in "xyz"]
+    components = [frame.arrays.get(f"{DETECTOR_DIRECTION}/{axis}", np.empty(0)) for axis in "xyz"]
     directions = zip(*(component.ravel().tolist() for component in components), strict=False)
     return _Detectors(omega, "rad/s", list(directions))
 

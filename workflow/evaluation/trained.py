@@ -3,32 +3,37 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import plugins
 from workflow.config.loader import Config, read_config
-from workflow.config.source import SourceConfig
+from workflow.contract import DataContract
 from workflow.driver.planning.adapters import build_chain
 from workflow.driver.planning.chain_defaults import build_model
+from workflow.driver.planning.pretrained import with_fields
 from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import replay_samples
+from workflow.ingest.unseen_data import source_config
+from workflow.model_abilities import network_seed
 from workflow.protocols import Transform
 from workflow.state.checkpoint import (
+    FACTS,
     best_or_all,
     inference_weights,
     read_checkpoint,
     read_metadata,
     read_newest_valid,
 )
+from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.source_facts import layout_overrides, source_facts
-from workflow.streams.layouts.spec import SourceLayout
 from workflow.transform_abilities import augments, supports
 from workflow.types import Sample
 
 SURROGATE = "learners.evaluation.fields:make_surrogate"  # loaded by name, like plug-ins
+VERIFY = "learners.inference.self_check:verify"
 PREDICTOR = "learners.deploy.predictor:Predictor"
 
 
@@ -51,21 +56,27 @@ class TrainedRun:
         return self.checkpoint.resolve().parents[1]
 
     def surrogate(self) -> Any:
-        """Load the model as a `learners.surrogate.Surrogate`."""
+        """Load the model as a `learners.surrogate.Surrogate`; warn if its code has changed."""
         state, moments, facts = read_checkpoint(self.checkpoint)
         spec = self.config.transforms.normaliser
-        return plugins.load(SURROGATE, "evaluate")(
-            build_model(self.config, self.stages),
+        seed = network_seed(facts["kept"]["learners.model"], self.config.seed)
+        surrogate = plugins.load(SURROGATE, "evaluate")(
+            with_fields(build_model(self.config, self.stages), network_seed=seed),
             inference_weights(state),
             spec and plugins.build(spec, "transforms.normaliser"),
             moments,
             seed=self.config.seed,
             step=facts["step"],
         )
+        verify = plugins.load(VERIFY, "evaluate")
+        verify(surrogate.model, surrogate.network, facts, self.checkpoint)
+        warn_of_changed_transforms(facts)
+        return surrogate
 
-    def source_facts(self) -> Mapping[str, Any]:
-        """Return what the model assumes about its source."""
-        return source_facts(self.checkpoint)
+    def contract(self) -> DataContract:
+        """Return what is known of the training data."""
+        is_saved = (self.checkpoint / FACTS).exists()  # a config alone can make samples
+        return DataContract.from_stored(source_facts(self.checkpoint) if is_saved else {})
 
     def replay_samples(self) -> list[Sample]:
         """Return training samples for the baselines."""
@@ -106,10 +117,11 @@ class ExportedModel(TrainedRun):
         return self.checkpoint.resolve().parent
 
     def surrogate(self) -> Any:
+        self.predictor.verify(self.checkpoint)
         return self.predictor.surrogate()
 
-    def source_facts(self) -> Mapping[str, Any]:
-        return dict(self.predictor.about)
+    def contract(self) -> DataContract:
+        return DataContract.from_stored(self.predictor.about)
 
     def replay_samples(self) -> list[Sample]:
         return []
@@ -140,9 +152,5 @@ def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:
     predictor = plugins.load(PREDICTOR, "evaluate")(
         path=path, trust=tuple(trust), threads=threads, draws=1
     )
-    about = predictor.about
-    layout = about.get("layout") and SourceLayout.from_stored(about["layout"])
-    source = SourceConfig.model_construct(tiles=about.get("tiles") or {}, layout=layout or None)
-    known: dict[str, Any] = {"name": path.stem, "seed": int(about.get("seed", 0)), "source": source}
-    config = Config.model_construct(**known)
+    config = source_config(predictor.about, path.stem)
     return ExportedModel(checkpoint=path, config=config, predictor=predictor)

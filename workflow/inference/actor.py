@@ -18,6 +18,7 @@ from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
 from workflow.inference.memory_states import MemoryStates
 from workflow.ingest import chain as chains
+from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.trained_chain import for_trained_model
 from workflow.model_abilities import given_fields
 from workflow.protocols import Transform
@@ -97,7 +98,7 @@ class _Forecast:
 
 @dataclass
 class _BoxState:
-    chain: Sequence[Transform]
+    pipeline: Pipeline
     memories: MemoryStates
     outputs: OutputPeriod = field(default_factory=OutputPeriod)
     codec: ChangeCodec = field(default_factory=ChangeCodec)
@@ -118,9 +119,10 @@ class InferenceActor:
         stages = self._predictor.chain()
         if self._predictor.memory:  # its state replaces the earlier frames
             stages = [replace(s, history=1) if chains.time_windows([s]) else s for s in stages]
-        self._chain = for_trained_model(stages, about)
         self._seed = int(about.get("seed", 0))
-        if windows := chains.time_windows(self._chain):
+        contract = self._predictor.contract
+        self._pipeline = Pipeline(for_trained_model(stages), seed=self._seed, contract=contract)
+        if windows := self._pipeline.windows:
             windows.growth = None  # a simulation that blows up is to be scored as an anomaly
         self._stride = windows.stride if windows else 1
         self._boxes: dict[int, _BoxState] = {}
@@ -138,7 +140,7 @@ class InferenceActor:
             index = message.header.box.index
             if index not in self._boxes:
                 self._boxes[index] = _BoxState(
-                    copy.deepcopy(self._chain), MemoryStates(self._stride)
+                    self._pipeline.with_seed(self._seed), MemoryStates(self._stride)
                 )
             state = self._boxes[index]
             frame = replace(message.header, arrays=state.codec.decode(message.changes))
@@ -146,7 +148,8 @@ class InferenceActor:
         return results
 
     def _process(self, state: _BoxState, frame: Frame, skip_every: int | None) -> BoxResult:
-        chain = applicable_stages(state.chain, frame)
+        stages = state.pipeline.stages(frame)
+        chain = applicable_stages(stages, frame)
         state.outputs = state.outputs.after(Instant(frame.iteration, frame.time_s))
         made = prepared = _prepare(chain, frame, self._seed)
         if isinstance(prepared, Frame):
@@ -170,7 +173,7 @@ class InferenceActor:
             result = self._score(state, made, skip_every)
             result.state_bytes = state.memories.size_bytes or _state_bytes(chain, made)
             if not result.has_output():
-                missing = chains.missing_records(state.chain, _records(frame))
+                missing = chains.missing_records(stages, _records(frame))
                 result.reason = f"the source lacks {', '.join(missing)}"
         future = self._next_sample(state, prepared, chain) if isinstance(prepared, Frame) else None
         if future is not None:

@@ -7,14 +7,13 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from workflow import plugins
-from workflow.errors import CheckpointError, ConfigError, DataError
+from workflow.errors import CheckpointError, ConfigError
 from workflow.inference import layout
 from workflow.inference.actor import PREDICTOR, BoxResult
 from workflow.inference.output import Output, check_output
@@ -22,12 +21,10 @@ from workflow.inference.pool import ActorPool
 from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
-from workflow.ingest.offline import is_live
-from workflow.ingest.unseen_data import find_simulations
+from workflow.ingest.pipeline import DropReport
 from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
-from workflow.streams.layouts.spec import SourceLayout
 from workflow.utils.progress import Progress
 from workflow.windows import NO_WINDOW
 
@@ -72,7 +69,7 @@ class Summary:
     """
 
     counts: Counter[str] = field(default_factory=Counter)
-    reasons: Counter[str] = field(default_factory=Counter)
+    reasons: DropReport = field(default_factory=DropReport)
     worst: tuple[float, int, int] | None = None
     interrupted: bool = False
     source_lost: bool = False
@@ -158,11 +155,11 @@ def infer(
         predictor = plugins.load(PREDICTOR, "infer")(**arguments)
         chain = predictor.chain()
         about = predictor.about
+        predictor.verify(model)
         del predictor
         if "tiles" not in about:
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)
-        _refuse_several(on, chain, _layout(about, chain))
-        source = Source(on, chain, about.get("tiles"), settings.wait, _layout(about, chain))
+        source = Source(on, chain, about, settings.wait)
         executor = stack.enter_context(closing(_executor(settings.actors)))
         pool = ActorPool(executor, settings.actors or 1, **arguments)
         stop = stack.enter_context(stop_requests())
@@ -195,26 +192,13 @@ def infer(
                 results = pool.process(work.iteration.frames, skip_every)
                 output.put(layout.variables(work, results, step))
                 summary.add(work, results)
-    summary.counts.update(pool.counts, missed=source.report.missed)
+    summary.counts.update(pool.counts, missed=sum(report.missed for report in source.reports))
     summary.interrupted = stop.asked
-    summary.source_lost = source.report.lost
+    summary.source_lost = source.reports[-1].lost
     if not summary.counts["boxes"] and not stop.asked:
-        raise DataError(
-            f"{on[0]}: no box gave a prediction. The model's transforms read "
-            f"{', '.join(chains.required_records(chain))}; the source contains "
-            f"{', '.join(sorted(source.report.records)) or 'nothing'}."
-            + "".join(f" Most frequent reason: {r}." for r, _ in summary.reasons.most_common(1))
-        )
+        records = {record for report in source.reports for record in report.records}
+        raise summary.reasons.no_samples(on[0], chain, records)
     return summary
-
-
-def _layout(about: Mapping[str, Any], chain: Sequence[Transform]) -> SourceLayout | None:
-    """Return the run's layout. Outputs without steps or times are taken to be one period apart."""
-    if not about.get("layout"):
-        return None
-    layout, windows = SourceLayout.from_stored(about["layout"]), chains.time_windows(chain)
-    period = about.get("period") or (windows and windows.period) or (1, 1.0)
-    return layout.assuming(*period)
 
 
 def _first_weights(model: Path, scratch: Path, follow: bool, screen: Progress) -> RunWeights | None:
@@ -237,16 +221,6 @@ def _first_weights(model: Path, scratch: Path, follow: bool, screen: Progress) -
             f"{model} has no usable checkpoint. If it is a run that has just started, add --follow."
         )
     return weights
-
-
-def _refuse_several(
-    on: Sequence[Path], chain: Sequence[Transform], declared: SourceLayout | None
-) -> None:
-    """Raise ConfigError if a later file would be ignored, because it adds no record."""
-    if len(on) > 1 and not any(map(is_live, on)) and len(find_simulations(on, chain, declared)) > 1:
-        raise ConfigError(
-            "--on takes one simulation, and series that add records to it. Run infer for each."
-        )
 
 
 def _executor(actors: int) -> Executor:

@@ -5,61 +5,60 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
+from workflow.contract import DataContract
+from workflow.errors import ConfigError
 from workflow.ingest.offline import (
     Iteration,
-    ReadReport,
-    Selection,
-    find_generations,
-    is_live,
-    read_iterations,
 )
-from workflow.ingest.tiles import Tiles
+from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.unseen_data import is_stream, read_simulations, source_config
 from workflow.protocols import Transform
-from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.readers.copier import POLL_S
 
 WAIT_S = 0.05  # longest wait between two checks for a stop request
 
 
 class Source:
-    """A series and its secondary series, over all restart generations.
+    """One simulation, over all restart generations, as far as it fits a model's contract.
 
     Attributes:
         live: Whether the first series is an SST stream.
-        report: What has been read so far.
+        reports: What has been read of each generation.
     """
 
     def __init__(
         self,
         paths: Sequence[Path],
         chain: Sequence[Transform],
-        tiles: Tiles | None,
+        header: Mapping[str, Any],
         wait_s: float,
-        layout: SourceLayout | None = None,
     ) -> None:
-        self._generations = find_generations(paths, live=True)
-        self._selection = Selection(chain, tiles)
-        self._wait_s = wait_s
-        self._layout = layout
-        self.live = is_live(paths[0])
-        self.report = ReadReport()
+        self._contract = DataContract.from_stored(header)
+        self._chain = chain
+        found = read_simulations(
+            paths, chain, source_config(header), "infer", contract=self._contract, wait_s=wait_s
+        )
+        self._generations = list(found)
+        if self._generations[-1].index:
+            raise ConfigError(
+                "--on takes one simulation, and series that add records to it. Run infer for each."
+            )
+        self.live = is_stream(paths[0])
+        self.reports = [generation.report for generation in self._generations]
 
     def read(self) -> Generator[Iteration | None]:
         """Yield the iterations, and None while there is none."""
-        for generation, paths in enumerate(self._generations):
-            yield from read_iterations(
-                paths,
-                self._selection,
-                name=f"infer-{generation}",
-                layout=self._layout,
-                wait_s=self._wait_s,
-                report=self.report,
-            )
+        for series in self._generations:
+            pipeline = Pipeline(self._chain, seed=0, contract=self._contract, where=series.path)
+            with closing(series.iterations) as iterations:
+                for item in iterations:
+                    yield item and replace(item, frames=[*map(pipeline.admit, item.frames)])
 
 
 @dataclass(frozen=True, kw_only=True)

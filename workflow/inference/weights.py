@@ -13,7 +13,7 @@ from workflow.state.checkpoint import list_checkpoints
 
 log = logging.getLogger(__name__)
 
-EXPORT = "learners.surrogate:export"
+FILES = "learners.surrogate"  # loaded like a plug-in
 
 
 class RunWeights:
@@ -38,7 +38,8 @@ class RunWeights:
             return False
         self._seen, new = newest, self.file.with_stem("new")
         try:
-            about = plugins.load(EXPORT, "infer")(self._run, new)
+            _, arrays, about = plugins.load(f"{FILES}:contents", "infer")(self._run)
+            new.write_bytes(plugins.load(f"{FILES}:serialise", "infer")(arrays, about))
         except (CheckpointError, OSError) as e:
             log.warning("Cannot load the newest weights: %s", e)
             return False

@@ -34,6 +34,7 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.ingest import packing, readers
+from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.in_flight import InFlight
 from workflow.ingest.iteration import InFlightIteration
 from workflow.ingest.messages import IterationInfo, PollResult, ReadResult, TransformResult
@@ -75,6 +76,7 @@ class IngestCoordinator:
         stores_frames: Whether large arrays go to the object store; see `packing`.
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
+        check: Holds the iterations to the model's contract.
 
     Attributes:
         readers: The state of each transform actor, by name.
@@ -102,6 +104,7 @@ class IngestCoordinator:
         stores_frames: bool = False,
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
+        check: ContractCheck | None = None,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -130,6 +133,7 @@ class IngestCoordinator:
             mover=FrameMover(driver) if stores_frames else None,
             sample_bytes=sample_bytes,
             repeated_arrays=repeated_arrays,
+            check=check,
         )
         self.stream_join = StreamJoin(
             driver,

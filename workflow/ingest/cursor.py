@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.errors import DataError, StreamError
+from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.messages import IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
-from workflow.protocols import Arrival, StreamReader
+from workflow.protocols import Arrival, StreamReader, Transform
 from workflow.ranges import Draw
 from workflow.source_abilities import member_of
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
@@ -72,12 +73,20 @@ class StreamCursor:
         name: Name of the actor, for log messages.
         make_reader: Opens the stream, given its name and its contact.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
+        chain: The transforms, which determine whether frames need their `interval`.
 
     Attributes:
         arrival: The iteration that is held open, if any.
     """
 
-    def __init__(self, name: str, make_reader: MakeReader, tiles: Tiles | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        make_reader: MakeReader,
+        tiles: Tiles | None = None,
+        chain: Sequence[Transform] = (),
+    ) -> None:
+        self._intervals = OutputIntervals(chain)
         self._name = name
         self._make_reader = make_reader
         self._tiles = tiles
@@ -139,6 +148,7 @@ class StreamCursor:
         self.arrival = written  # so that it stays held if it cannot be tiled
         arrival = self.arrival = tiled(written, self._tiles)
         self._check_tiles(arrival)
+        self._intervals.note(arrival)
         if arrival.iteration in self._numbers:
             self._repeats[arrival.iteration] += 1
         self._numbers.add(arrival.iteration)
@@ -195,7 +205,7 @@ class StreamCursor:
         except (StreamError, DataError) as e:
             log.warning("%s: iteration %d: %s", self._name, arrival.iteration, e)
             return [], str(e)
-        return frames, ""
+        return self._intervals.stamp(frames), ""
 
     def close(self) -> None:
         """Disconnect from the stream."""

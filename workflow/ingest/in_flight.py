@@ -1,6 +1,6 @@
 """Track iterations from their assignment to readers until their samples are ready.
 
-    assign ─▶ record_transformed ─▶ time window ─▶ move stored frames ─▶ ready
+    assign ─▶ record_transformed ─▶ contract ─▶ time window ─▶ move stored frames ─▶ ready
 
 A box is pending until one of its readers returns a result. If no such reader is left, it is counted
 as lost, with the reason. Iterations without pending boxes are released oldest first, so the order
@@ -12,6 +12,7 @@ streams are available. See `stream_join`.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,7 +21,10 @@ from operator import attrgetter
 from typing import Any
 
 from workflow.config.schema import TransformsConfig
+from workflow.contract import DataContract
+from workflow.errors import ConfigError
 from workflow.ingest import assignments, packing, partition
+from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.iteration import InFlightIteration
 from workflow.ingest.messages import IterationInfo, ReadResult, TransformRequest, TransformResult
 from workflow.ingest.mover import FrameMover, Moves
@@ -34,10 +38,13 @@ from workflow.state.ledger import ByteCounts, Ledger
 from workflow.types import Array, Box, Dropped, Key
 from workflow.utils.progressions import Progressions
 
+log = logging.getLogger(__name__)
+
 OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 
 SHARED_CALL_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
+FINGERPRINTS = 1000  # that are kept; more than the iterations that wait for replay
 
 Hosts = Mapping[str, str | None]  # reader -> its machine
 
@@ -58,6 +65,7 @@ class InFlight:
         mover: Takes large arrays to their replay shards' nodes. Without it, none are stored.
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
+        check: Holds the iterations to the model's contract.
 
     Attributes:
         ready: The finished iterations, oldest first, until replay takes them.
@@ -87,6 +95,7 @@ class InFlight:
         mover: FrameMover | None = None,
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
+        check: ContractCheck | None = None,
     ) -> None:
         self._ledger = ledger
         self._journal = journal
@@ -101,6 +110,9 @@ class InFlight:
         self._mover = mover
         self._sample_bytes = sample_bytes
         self._repeated_arrays = repeated_arrays
+        self._check = check or ContractCheck(())
+        self._has_compared = False
+        self._resumed = False
 
         self.outcomes = OutcomeLog(ledger, journal)
         self._pending: dict[int, InFlightIteration] = {}
@@ -133,6 +145,8 @@ class InFlight:
         self._highest = -1  # of those
         self._skip_until = -1  # a resumed run skips everything up to this iteration
         self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
+        self._fingerprints: dict[int, tuple[int, int]] = {}  # of the latest, by iteration
+        self._to_repeat: list[int] = []  # the iteration, box and checksum that a resume reads again
 
     def arrived(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
@@ -250,10 +264,7 @@ class InFlight:
 
     def choose_held_out(self, iteration: InFlightIteration) -> None:
         """Decide if an iteration is for validation. Call this once, if it will yield samples."""
-        if iteration.member:
-            iteration.held_out = iteration.member.held_out and self._held_out.every > 0
-        else:
-            iteration.held_out = self._held_out.choose(iteration.number)
+        iteration.held_out = self._held_out.choose(iteration.number, iteration.member)
 
     def _assign_boxes(
         self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
@@ -282,7 +293,8 @@ class InFlight:
         if iteration is not None:
             return iteration.request_for(reader)
         if info.number not in self._replayed or self.joins_streams:
-            return TransformRequest(iteration=info.number, boxes=[], shards={})
+            again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
+            return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
         # Stateful stages see it again. Its samples are discarded, so they need no shard or moments.
         by_reader = self._assignment.deal(info.boxes, readers, iteration=info.number)
         boxes = by_reader.get(reader, ())[: self._boxes_per_actor]
@@ -315,7 +327,11 @@ class InFlight:
         self.compute_s += result.compute_s
         iteration = self._pending.get(result.iteration)
         if iteration is None or reader not in iteration.waiting:
+            self._check_repeated(result)
             return
+        if result.fingerprint and not (iteration.member or self.joins_streams):
+            known = self._fingerprints.get(iteration.number, result.fingerprint)
+            self._fingerprints[iteration.number] = min(known, result.fingerprint)
         iteration.bytes += ByteCounts(read=result.read_bytes)
 
         # A pack cannot be split, so one sample that another reader delivered rules out all of it.
@@ -323,6 +339,7 @@ class InFlight:
         if made and iteration.ended.isdisjoint(made):
             iteration.ended.update(made)
             iteration.add_samples(result, pack)
+            iteration.description = result.description
             if self.ordered is None:  # otherwise they are frames, which the window may still drop
                 for key in result.made:
                     self.outcomes.transformed(key)
@@ -335,6 +352,24 @@ class InFlight:
         for box in iteration.remove_reader(reader):
             self._lose(iteration, [box], reader, reasons.get(box.index, DUPLICATED))
         self.release_finished()
+
+    def _check_repeated(self, result: TransformResult) -> None:
+        """Keep time windows from joining two simulations, if a resumed source has other values."""
+        if (
+            not result.fingerprint
+            or [result.iteration, result.fingerprint[0]] != self._to_repeat[:2]
+        ):
+            return
+        if result.fingerprint[1] != self._to_repeat[2]:
+            log.warning(
+                "The source does not repeat its outputs: iteration %d has other values than before "
+                "the resume. No time window spans the change, but static fields keep their earlier "
+                "values. A generator should draw its random numbers from its argument 'seed'.",
+                result.iteration,
+            )
+            if self.ordered is not None:
+                self.ordered.windows.forget_outputs()
+        self._to_repeat = []
 
     # ------------------------------------------------------------ boxes without a result
 
@@ -417,6 +452,8 @@ class InFlight:
                 self._record_windowed(iteration, iteration.windowed)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
+            if len(self._fingerprints) > FINGERPRINTS:
+                del self._fingerprints[next(iter(self._fingerprints))]
             self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.unmatched:
                 self.ready.append(iteration)
@@ -426,6 +463,8 @@ class InFlight:
 
         Moves start in stream order, so a shared frame has arrived when a later iteration is ready.
         """
+        if iteration.description is not None:
+            self._compare(iteration, iteration.description)
         packs = iteration.packs
         if self.ordered is not None:
             if iteration.windowed is None:
@@ -439,6 +478,18 @@ class InFlight:
             iteration.moves = Moves(self.release_finished)
         else:
             iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
+
+    def _compare(self, iteration: InFlightIteration, description: DataContract) -> None:
+        """Drop an iteration that does not fit the contract; raise if a resume begins with one."""
+        member = iteration.member
+        first = not member.step if member else not (self._has_compared or self._resumed)
+        if refusal := self._check.refusal(description, first=first):
+            if self._resumed and not (self._has_compared or member):
+                raise ConfigError(f"{refusal}. Resume with data like that of the training.")
+            self.outcomes.refused(iteration.made, refusal, were_transformed=self.ordered is None)
+            iteration.made, iteration.packs, iteration.moments = [], [], {}
+        self._has_compared = True
+        iteration.description = None
 
     def _add_to_windows(self, stages: OrderedStages, iteration: InFlightIteration) -> OrderedResult:
         began = time.monotonic()
@@ -482,7 +533,10 @@ class InFlight:
             after = ahead[0].highest_before
         to_reread = [iteration.number for iteration in ahead if iteration.stream == stream]
         chosen = sum(iteration.held_out is not None and not iteration.member for iteration in ahead)
+        covered = [n for n in self._fingerprints if n <= after and n not in to_reread]
+        last = max(covered, default=None) if stream == self.stream else None
         return {
+            "fingerprint": self._to_repeat if last is None else [last, *self._fingerprints[last]],
             "stream": stream,
             "after": after,
             "ahead": to_reread,
@@ -493,6 +547,11 @@ class InFlight:
             "read_s": self.read_s,
             "compute_s": self.compute_s,
         }
+
+    def contract(self) -> DataContract:
+        """Return what is known of the data so far."""
+        contract = self._check.contract
+        return contract.including(self.ordered.windows.contract()) if self.ordered else contract
 
     def windows_state(self) -> dict[str, Array]:
         """Return the state of the time windows at `position`."""
@@ -513,7 +572,9 @@ class InFlight:
         keys = self._ledger.entries
         self._held_out.known = Progressions({key.iteration for key in keys})
         self.order.counts_before_join = not keys
+        self._resumed = True
         if position["stream"] == self.stream:
+            self._to_repeat = position.get("fingerprint", [])  # absent from older checkpoints
             self._highest = position["after"]
             self._skip_until = position["after"]
             in_ledger = {key.iteration for key in keys if key.stream == self.stream}

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from workflow.contract import DataContract
 from workflow.ingest.messages import SampleResult, TransformRequest
 from workflow.ingest.mover import Moves
 from workflow.ingest.ordered import OrderedResult
@@ -56,6 +57,7 @@ class InFlightIteration:
     windowed: OrderedResult | None = None  # once its frames have entered the time windows
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
+    description: DataContract | None = None  # of its frames, until it has been compared
 
     def key(self, box: Box) -> Key:
         """Return the ledger's key for one of its boxes."""

@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from workflow.contract import DataContract
 from workflow.types import Array, Box, Dropped, Frame, Key, Member, Sample, StreamState
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class TransformRequest:
     held_out: bool = False  # whether the samples are for validation
     slots: int = 0  # number of objects for large arrays; see `packing`
     poll_next: bool = False  # whether to poll afterwards, which saves a call
+    read_only: bool = False  # whether only the result's `fingerprint` is wanted
 
 
 @dataclass(kw_only=True)
@@ -99,6 +101,8 @@ class TransformResult(ReadResult, SampleResult):
     lost: Sequence[tuple[Key, str]] = ()  # the boxes that could not be read, with the reason
     polled: bool = False  # whether the actor polled the stream afterwards
     next_poll: PollResult | None = None  # what it found
+    description: DataContract | None = None  # of the first frame
+    fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
 
 
 # ---------------------------------------------------------------- ensembles

@@ -16,13 +16,14 @@ import time
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from workflow import streams
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.ingest import chain as chains
+from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_iteration
 from workflow.protocols import Arrival, Transform
@@ -80,14 +81,16 @@ class Selection:
     max_boxes: int | None = None
     draw: Draw | None = None
 
-    def copy(self, arrival: Arrival) -> Iteration:
+    def copy(self, arrival: Arrival, intervals: OutputIntervals | None = None) -> Iteration:
         """Copy the selected data of an open iteration, and release it."""
+        intervals = intervals or OutputIntervals(())
         try:
+            intervals.note(arrival)
             arrival = tiled(arrival, self.tiles)
             boxes = [box for box in arrival.boxes if chains.selects_box(self.chain, box)]
             boxes = boxes[: self.max_boxes]
             records = chains.offered_records(self.chain, arrival.offers())
-            frames = arrival.read(boxes, records, self.draw)
+            frames = intervals.stamp(arrival.read(boxes, records, self.draw))
         finally:
             arrival.release()
         return Iteration(
@@ -105,7 +108,7 @@ class ReadReport:
         lost: Whether the last main series ended without being closed.
     """
 
-    records: frozenset[str] = frozenset()
+    records: set[str] = field(default_factory=set)
     missed: int = 0
     lost: bool = False
 
@@ -177,7 +180,11 @@ def read_frames(
     name: str = "recording",
 ) -> Iterator[Frame | Dropped]:
     """Yield the joined frames of recordings one by one; see `read_iterations`."""
-    iterations = read_iterations(paths, Selection(chain, tiles), name=name, layout=layout)
+    return each_frame(read_iterations(paths, Selection(chain, tiles), name=name, layout=layout))
+
+
+def each_frame(iterations: Generator[Iteration | None]) -> Iterator[Frame | Dropped]:
+    """Yield the frames of iterations one by one, and wait while there is none."""
     with closing(iterations):
         for iteration in iterations:
             if iteration is None:
@@ -293,6 +300,7 @@ class _Series:
         self.reader = reader
         self.waiting: deque[Iteration] = deque()
         self._selection = selection
+        self._intervals = OutputIntervals(selection.chain)
         self._report = report
         self._lead = lead
         self._follow = follow
@@ -307,8 +315,8 @@ class _Series:
         try:
             arrival = self.reader.poll()
             if arrival is not None:
-                self._report.records = self._report.records.union(arrival.offers())
-                self.waiting.append(self._selection.copy(arrival))
+                self._report.records.update(arrival.offers())
+                self.waiting.append(self._selection.copy(arrival, self._intervals))
         except (IterationSkipped, StreamBroken) as e:
             if isinstance(e, StreamBroken) and not self._follow:
                 raise  # no writer can have died, so the file is damaged

@@ -22,6 +22,7 @@ class OutcomeLog:
 
     Attributes:
         received: Number of boxes that readers returned a result for.
+        samples: How many of those gave a sample.
         unusable: How many of those were dropped for a defect, which `limits.max_dropped` bounds.
     """
 
@@ -29,6 +30,7 @@ class OutcomeLog:
         self._ledger = ledger
         self._journal = journal
         self.received = 0
+        self.samples = 0
         self.unusable = 0
         self._warned: set[tuple[str, str]] = set()
 
@@ -36,12 +38,20 @@ class OutcomeLog:
         """Record that a box was read and gave a sample."""
         self._ledger.received(key)
         self.received += 1
+        self.samples += 1
         self._ledger.transformed(key)
 
     def dropped(self, dropped: Sequence[Dropped]) -> None:
         """Record boxes for which a reader or the time window returned no sample."""
         self.received += len(dropped)
         self.discarded(dropped)
+
+    def refused(self, keys: Sequence[Key], why: str, *, were_transformed: bool) -> None:
+        """Record boxes that do not fit the model's contract."""
+        for key in keys:
+            self._ledger.transformed(key, kept=False)
+        record = self.discarded if were_transformed else self.dropped
+        record([Dropped(key=key, by="contract", reason=why) for key in keys])
 
     def discarded(self, dropped: Sequence[Dropped]) -> None:
         """Record boxes that the driver drops without a result. The journal gets a line a reason."""

@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from workflow.types import Box
+from workflow.types import Box, Member
 from workflow.utils.progressions import Progressions
 
 
@@ -57,8 +57,13 @@ class HeldOutSelector:
         self.known = Progressions()  # iteration numbers that have been decided
         self._chosen = Progressions()
 
-    def choose(self, iteration: int) -> bool:
-        """Count an iteration and return whether it is used for validation."""
+    def choose(self, iteration: int, member: Member | None = None) -> bool:
+        """Count an iteration and return whether it is used for validation.
+
+        A member is held out whole; see `workflow.holdout`.
+        """
+        if member is not None:
+            return member.held_out and self.every > 0
         if iteration not in self.known and is_held_out(self._seen, self.every):
             self._chosen.add(iteration)
         self.known.add(iteration)

@@ -53,7 +53,7 @@ class SecondaryStreamActor:
         window: int,
         tiles: Tiles | None = None,
     ) -> None:
-        self._cursor = StreamCursor(name, make_reader, tiles)
+        self._cursor = StreamCursor(name, make_reader, tiles, chain)
         self._chain = tuple(chain)
         self._window = window
         self._buffered: dict[int, BufferedIteration] = {}  # in order of arrival

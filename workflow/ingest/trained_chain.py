@@ -1,10 +1,10 @@
-"""Adapt a run's transforms to evaluation and inference: one step, no randomness, checked input."""
+"""Adapt a run's transforms to evaluation and inference: one step, no randomness."""
 
 from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -13,39 +13,25 @@ from workflow import transform_abilities as abilities
 from workflow.ingest import chain as chains
 from workflow.plugins import Call
 from workflow.protocols import Transform
-from workflow.transform_abilities import NamesParameters, Unrolls, WrapsFunction, supports
+from workflow.transform_abilities import Unrolls, WrapsFunction, supports
 from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)
 
 
-def for_trained_model(
-    chain: Sequence[Transform], facts: Mapping[str, Any]
-) -> tuple[Transform, ...]:
-    """Return the stages that prepare a trained model's input.
-
-    Args:
-        chain: The run's transforms, newly built.
-        facts: The result of `workflow.state.source_facts`, or an export's header.
-    """
+def for_trained_model(chain: Sequence[Transform]) -> tuple[Transform, ...]:
+    """Return those of a run's transforms that prepare a trained model's input."""
     stages: list[Any] = []
-    parameters = (facts.get("source") or {}).get("parameters")
     has_fields = bool(chains.field_arrays(chain))
     for stage in chain:
         augments = abilities.augments(stage)
         if supports(stage, Unrolls):
             stages.append(stage.one_step())
-        elif parameters and supports(stage, NamesParameters):
-            stages.append(stage.with_names(parameters))
         elif augments is None and has_fields and _is_custom(stage):
             stages.append(UnlessRandom(stage))
         elif not augments:
             stages.append(stage)
-    adapted = chains.with_field_check(stages)
-    windows = chains.time_windows(adapted)
-    if windows is not None:
-        windows.expect(facts)
-    return adapted
+    return chains.with_field_check(stages)
 
 
 def may_augment(chain: Sequence[Transform]) -> bool:

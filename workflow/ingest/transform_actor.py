@@ -9,9 +9,9 @@ once the other streams' records are available. See `stream_join`.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import time
+import zlib
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +21,7 @@ from workflow import scans
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import packing, partition
+from workflow.ingest.contracts import FrameDescriber
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import (
     Packs,
@@ -39,6 +40,7 @@ from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 from workflow.windows import STACKED
 
 BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
+CHECKED_VALUES = 256  # of each array, by which a resumed run recognises its source
 
 
 @dataclass(frozen=True)
@@ -83,8 +85,10 @@ class TransformActor:
         remote: bool = False,
     ) -> None:
         self.name = name
-        self._cursor = StreamCursor(name, make_reader, tiles)
-        self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
+        self._cursor = StreamCursor(name, make_reader, tiles, chain)
+        self._chains = chains.MemberChains(chain)
+        self._chain = self._chains.shared
+        self._describer = FrameDescriber(self._chain)
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
@@ -96,11 +100,9 @@ class TransformActor:
             if sampling.weighted
         ]
         stacks = chains.stacks_first(self._chain)
-        self._apply_chain: Callable[..., Sample | Frame | Dropped] = partial(
-            chains.prepare, self._chain
-        )
+        self._apply_chain: Callable[..., Sample | Frame | Dropped] = chains.prepare
         if stacks:
-            self._apply_chain = partial(chains.stacked, self._chain, borrow=remote)
+            self._apply_chain = partial(chains.stacked, borrow=remote)
         self._borrows = stacks and remote
         if self._borrows:
             keep_freed_memory()  # for the converted fields of the next iteration
@@ -287,7 +289,12 @@ class TransformActor:
             if isinstance(frame, Dropped):
                 result.dropped.append(frame)
                 continue
-            made = self._apply_chain(frame, seed=self._seed)
+            if result.description is None:
+                result.description = self._describer.describe(frame)
+                result.fingerprint = frame.box.index, _checksum(frame)
+            if request.read_only:
+                break
+            made = self._apply_chain(self._chains.of(frame), frame, seed=self._seed)
             if isinstance(made, Dropped):
                 result.dropped.append(made)
                 continue
@@ -314,6 +321,15 @@ class TransformActor:
         if not name.startswith(STACKED):  # a stacked array can become part of any output
             outputs = outputs & {name}
         return any(by_channel(self._normaliser, output, array.ndim) for output in outputs)
+
+
+def _checksum(frame: Frame) -> int:
+    """Return the CRC-32 of evenly spread values of each array."""
+    crc = 0
+    for array in frame.arrays.values():
+        step = array.size // CHECKED_VALUES | 1
+        crc = zlib.crc32(array.flat[::step].tobytes(), crc)
+    return crc
 
 
 def merge_iteration(
@@ -343,5 +359,7 @@ def merge_frames(frame: Frame | Dropped, secondary: Sequence[Frame | Dropped]) -
             arrays={**other.arrays, **frame.arrays},
             units={**other.units, **frame.units},
             particles={**other.particles, **frame.particles},
+            dimensions={**other.dimensions, **frame.dimensions},
+            interval=other.interval or frame.interval,
         )
     return frame

@@ -1,4 +1,4 @@
-"""Read the data of `billow evaluate --on` and `validation.data`: files, or configs to simulate."""
+"""Read the data of `evaluate`, `infer` and `validation.data`: series, or configs to simulate."""
 
 from __future__ import annotations
 
@@ -6,32 +6,42 @@ import itertools
 import logging
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from workflow import plugins, streams
 from workflow.config.loader import Config, load_config
+from workflow.config.source import SourceConfig
+from workflow.contract import DataContract
+from workflow.contract.description import Interval
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.offline import (
+    Iteration,
+    ReadReport,
     Selection,
+    each_frame,
     find_generations,
     find_recordings,
     is_live,
-    read_frames,
+    read_iterations,
 )
+from workflow.ingest.pipeline import Pipeline
 from workflow.protocols import Transform
-from workflow.streams.files.series import detect_engine, resolve_source
+from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Dropped, Frame
+from workflow.types import Sample
 from workflow.utils.commands import billow_command
 
 log = logging.getLogger(__name__)
@@ -40,13 +50,31 @@ INFER_LAYOUT = "workflow.suggestion.layouts.infer:infer_layout"  # loaded only f
 UNUSED_SECTIONS = ("transforms={chain: [{}]}", "learners={model: {}, optimizer: {}}")
 UNUSED_KEYS = ("validation", "reducer", "faults")  # which may refer to those sections
 
-Simulation = tuple[Path, Iterator[Frame | Dropped]]  # a series, which may hold an ensemble
+
+@dataclass(frozen=True)
+class Simulation:
+    """A series, which may hold an ensemble. `report` is filled while `iterations` is read."""
+
+    index: int  # the restarts of a recorded one share it
+    path: Path
+    iterations: Generator[Iteration | None]
+    report: ReadReport
+
+    def samples(self, pipeline: Pipeline) -> Iterator[Sample]:
+        """Read it through a pipeline; see `Pipeline.samples`."""
+        return pipeline.samples(each_frame(self.iterations), self.report.records)
 
 
 def read_simulations(
-    paths: Sequence[Path], chain: Sequence[Transform], trained: Config, name: str
+    paths: Sequence[Path],
+    chain: Sequence[Transform],
+    trained: Config,
+    name: str,
+    *,
+    contract: DataContract | None = None,
+    wait_s: float | None = None,
 ) -> Iterator[Simulation]:
-    """Yield the frames of each simulation, and of each restart of a recorded one.
+    """Yield each simulation, and each restart of a recorded one.
 
     Their streams are named "<name>-0", "<name>-1" and so on, so each has its own random draws.
 
@@ -55,51 +83,95 @@ def read_simulations(
         chain: The transforms, which determine what is read.
         trained: The config of the training.
         name: The prefix of the stream names.
+        contract: The model's. Arrays are read in its order.
+        wait_s: See `read_iterations`.
     """
-    source = trained.source
-    names = (f"{name}-{index}" for index in itertools.count())
-    for simulation in find_simulations(paths, chain, source.layout):
-        first = simulation[0]
+    declared, contract = trained.source.layout, contract or DataContract()
+    declared = declared and declared.expecting(contract.dimensions)
+    selection = Selection(chain, trained.source.tiles)
+    names = (f"{name}-{number}" for number in itertools.count())
+    live = wait_s is not None
+    for index, (first, *others) in enumerate(find_simulations(paths, chain, declared, live=live)):
+        own = None  # the layout in a config
         if is_config(first):
-            yield first, _frames_of_config(first, chain, trained, next(names))
-            continue
-        for series in find_generations(simulation):
-            layout = layout_of(series[0], chain, source.layout)
-            yield first, read_frames(series, chain, source.tiles, layout, name=next(names))
+            config = load_source(first)
+            if config.source.contact is None:
+                _warn_if_trained_on(first, config, trained)
+                report = ReadReport()
+                yield Simulation(
+                    index, first, _simulate(config, selection, next(names), report), report
+                )
+                continue
+            generations = [_files_of(first, config, live=live)]
+            own = config.source.layout
+        else:
+            generations = find_generations([first, *others], live=live)
+        for series in generations:
+            layout = own or layout_of(series[0], chain, declared, contract.step)
+            report = ReadReport()
+            iterations = read_iterations(
+                series,
+                selection,
+                name=next(names),
+                layout=layout and layout.expecting(contract.dimensions),
+                wait_s=wait_s,
+                report=report,
+            )
+            yield Simulation(index, first, iterations, report)
 
 
 def layout_of(
-    series: Path, chain: Sequence[Transform], declared: SourceLayout | None
+    series: Path,
+    chain: Sequence[Transform],
+    declared: SourceLayout | None,
+    step: Interval | None = None,
 ) -> SourceLayout | None:
     """Return the `declared` layout if it fits a series of plain arrays, or else infer one.
+
+    Outputs that lack the declared steps and times are taken to be one model `step` apart.
 
     Raises:
         ConfigError: The arrays allow several readings, or none.
     """
+    assumed = declared and declared.assuming(*step or (1, 1.0))
+    if is_live(series) or not series_exists(series, detect_engine(series)):  # it is yet to come
+        return assumed
     path = resolve_source(series.absolute())
     engine = detect_engine(path)
-    if is_openpmd(path, engine) is not False:
-        return declared
-    if declared is not None:
-        with suppress(ConfigError, DataError):
-            if _offered_records(series, chain, declared):
-                return declared
+    if is_openpmd(path, engine) is not False or _fits(declared, series, chain):
+        return assumed
     try:
         layout: SourceLayout = plugins.load(INFER_LAYOUT, "layout")(path, engine).layout
     except ConfigError as e:
+        if _fits(assumed, series, chain):
+            return assumed
         raise ConfigError(
             f"{series} needs a layout: {e} Write a config with "
             f"`{billow_command('init', '--from', str(series))}`, and name that in its place."
         ) from e
     if declared is None:
         return layout
+    if not (layout.time or layout.step) and _fits(assumed, series, chain):
+        return assumed
     return layout.model_copy(update={"ascending": declared.ascending})  # the model's cell order
 
 
+def _fits(layout: SourceLayout | None, series: Path, chain: Sequence[Transform]) -> bool:
+    with suppress(ConfigError, DataError):
+        return layout is not None and bool(_offered_records(series, chain, layout))
+    return False
+
+
 def find_simulations(
-    paths: Sequence[Path], chain: Sequence[Transform], layout: SourceLayout | None
+    paths: Sequence[Path],
+    chain: Sequence[Transform],
+    layout: SourceLayout | None,
+    *,
+    live: bool = False,
 ) -> list[list[Path]]:
     """Return [main series, *secondary series] for each simulation among the paths."""
+    if live and any(is_stream(path) for path in paths):  # its records are unknown
+        return [[*paths]]
 
     def records(path: Path) -> set[str] | None:
         if len(paths) == 1 or is_config(path):
@@ -129,6 +201,11 @@ def is_config(path: Path) -> bool:
     return path.suffix in (".yaml", ".yml")
 
 
+def is_stream(path: Path) -> bool:
+    """Return whether a path names a live stream, which need not exist yet."""
+    return not is_config(path) and is_live(path)
+
+
 def group_series(paths: Sequence[Path], records: Sequence[set[str] | None]) -> list[list[Path]]:
     """Return [main series, *secondary series] for each simulation.
 
@@ -155,43 +232,44 @@ def group_series(paths: Sequence[Path], records: Sequence[set[str] | None]) -> l
     return groups
 
 
-def _frames_of_config(
-    path: Path, chain: Sequence[Transform], trained: Config, name: str
-) -> Iterator[Frame | Dropped]:
-    """Run the producer or the ensemble of a config, or read its files with its layout.
-
-    Raises:
-        ConfigError: The config is invalid, or names a live stream.
-        NodeLost: The simulation failed.
-    """
-    config = load_source(path)
+def _files_of(path: Path, config: Config, *, live: bool) -> list[Path]:
     source = config.source
-    tiles = trained.source.tiles
-    if source.contact is not None:
-        contacts = [source.contact, *(s.contact for s in source.secondary_streams.values())]
-        files = [Path(contact) for contact in contacts if contact]
-        if any(map(is_live, files)):
-            raise ConfigError(f"{path} has no producer or ensemble, and its stream is no file.")
-        layout = source.layout or layout_of(files[0], chain, None)
-        yield from read_frames(files, chain, tiles, layout, name=name)
-        return
-    own = (source.producer, source.ensemble, config.seed)
+    contacts = [source.contact, *(s.contact for s in source.secondary_streams.values())]
+    files = [Path(contact) for contact in contacts if contact]
+    if not live and any(map(is_live, files)):
+        raise ConfigError(f"{path} has no producer or ensemble, and its stream is no file.")
+    return files
+
+
+def _warn_if_trained_on(path: Path, config: Config, trained: Config) -> None:
+    own = (config.source.producer, config.source.ensemble, config.seed)
     if own == (trained.source.producer, trained.source.ensemble, trained.seed):
         log.warning("%s repeats the simulations of the training. Give it another seed.", path)
-    warnings = StreamWarnings(path.name)
-    selection = Selection(chain, tiles)
-    for output in _members(config) if source.ensemble else _one_simulation(config):
-        yield from selection.copy(open_layout(output, name, warnings)).frames_with_data()
 
 
-def _one_simulation(config: Config) -> Iterator[Layout]:
+def _simulate(
+    config: Config, selection: Selection, name: str, report: ReadReport
+) -> Generator[Iteration | None]:
+    """Run the producer or the ensemble of a config. Raise NodeLost if it fails."""
+    warnings = StreamWarnings(name)
+    intervals = OutputIntervals(selection.chain)
+    with closing(
+        _members(config) if config.source.ensemble else _one_simulation(config)
+    ) as outputs:
+        for output in outputs:
+            arrival = open_layout(output, name, warnings)
+            report.records.update(arrival.offers())
+            yield selection.copy(arrival, intervals)
+
+
+def _one_simulation(config: Config) -> Generator[Layout]:
     only = MemberSpec(index=0, parameters={}, seed=config.seed, held_out=False)
     with closing(ProducerFeed(config.source.producer or {}, only)) as feed:
         while (output := feed.poll()) is not None:
             yield output.content
 
 
-def _members(config: Config) -> Iterator[Layout]:
+def _members(config: Config) -> Generator[Layout]:
     with tempfile.TemporaryDirectory(prefix="billow-evaluate-") as folder:
         Path(folder, "journal").mkdir()
         with closing(Multiplexer(config, Path(folder), inline=True, steer=False)) as members:
@@ -200,3 +278,11 @@ def _members(config: Config) -> Iterator[Layout]:
                     time.sleep(PAUSE_S)
                 else:
                     yield published.layout()
+
+
+def source_config(header: Mapping[str, Any], name: str = "") -> Config:
+    """Return what an export keeps of its run's config: the seed, the tiles and the layout."""
+    layout = SourceLayout.from_stored(header["layout"]) if header.get("layout") else None
+    source = SourceConfig.model_construct(tiles=header.get("tiles") or {}, layout=layout)
+    known: dict[str, Any] = {"name": name, "seed": int(header.get("seed", 0)), "source": source}
+    return Config.model_construct(**known)

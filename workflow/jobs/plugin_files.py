@@ -4,31 +4,17 @@ from __future__ import annotations
 
 import importlib.machinery
 import os
-import re
 import site
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from workflow.config.loader import Config
-from workflow.plugins import SHIPPED
-
-OWN = {*SHIPPED, "billow", "benchmarks"}
-REFERENCE = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_][\w.]*")
+from workflow.state.plugin_code import OWN, references
 
 
 def plugin_modules(config: Config) -> list[str]:
     """Return the modules of all "package.module:Name" references in a config."""
-    return sorted(set(_references(config.model_dump(mode="json"))))
-
-
-def _references(value: Any) -> Iterator[str]:
-    if isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _references(item)
-    elif isinstance(value, str) and (found := REFERENCE.fullmatch(value)):
-        yield found[1]
+    return sorted({use.partition(":")[0] for use in references(config.model_dump(mode="json"))})
 
 
 def user_code(config: Config) -> list[Path]:

@@ -51,8 +51,9 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups;
 # 5 adds stored frames; 6 adds averaged weights, the best step, and samples that are float64, have
 # invalid cells or hold several steps; 7 adds incomplete checkpoints and the source's description;
-# 8 packs the frames of each replay shard into a few files.
-FORMAT = 8
+# 8 packs the frames of each replay shard into a few files; 9 adds the data's contract, the
+# self-check, digests of the user's code, and the run's rules.
+FORMAT = 9
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`

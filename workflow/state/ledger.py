@@ -357,8 +357,8 @@ class Ledger:
         entry = self.entries.edit(key)
         entry.produced = entry.received = True
 
-    def transformed(self, key: Key) -> None:
-        self.entries.edit(key).transformed = True
+    def transformed(self, key: Key, *, kept: bool = True) -> None:
+        self.entries.edit(key).transformed = kept
 
     def end(self, key: Key, fate: BoxOutcome, *, by: str = "", why: str = "") -> None:
         """Record a box's outcome. Give `by` and `why` for LOST, DROPPED and UNTRAINED."""

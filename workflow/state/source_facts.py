@@ -6,20 +6,25 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from workflow.contract.description import KEY, DataContract
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import decode_json, read_metadata, read_samples
 
-WINDOWS = "time_windows"  # key of checkpoint.json since format 7: their "period" and "source"
+WINDOWS = "time_windows"  # key of checkpoint.json in formats 7 and 8: their "period" and "source"
 
 
 def source_facts(checkpoint: Path) -> dict[str, Any]:
-    """Return JSON values: the run's "tiles", "layout", output "period" and "source", or None.
-
-    The period is [iterations, seconds]. For the source, see `workflow.windows.SourceDescription`.
-    """
+    """Return the entries of an export's header on the run's tiles, layout and contract."""
     facts = read_metadata(checkpoint)
-    kept, windows = facts["kept"], facts.get(WINDOWS) or _from_resume_state(checkpoint)
-    return {"tiles": kept.get("source.tiles"), "layout": kept.get("source.layout"), **windows}
+    if not facts.keys() & {KEY, WINDOWS}:
+        facts[WINDOWS] = _from_resume_state(checkpoint)
+    settings = {name: facts["kept"].get(f"source.{name}") for name in ("tiles", "layout")}
+    return settings | stored_contract(facts).to_header()
+
+
+def stored_contract(facts: Mapping[str, Any]) -> DataContract:
+    """Return the contract in a checkpoint's metadata."""
+    return DataContract.from_stored(facts.get(WINDOWS) or facts)
 
 
 def layout_overrides(facts: Mapping[str, Any]) -> list[str]:

@@ -15,7 +15,7 @@ from workflow.streams.layouts.times import DAY_S
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.trial import count_windows
 from workflow.types import Array
-from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant
+from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant, own_iteration
 
 NEXT_STEP = "transforms.fields:NextStep"
 UNROLL, OUTPUTS_PER_STEP = 4, 25  # a short series has too few windows of several steps
@@ -99,7 +99,7 @@ def _intervals(stamps: Sequence[Stamp]) -> list[Instant]:
     for stamp in stamps:
         member, step = stamp.member, stamp.iteration
         if member is not None:
-            step = member.step if member.iteration is None else member.iteration
+            step = own_iteration(member)
         tracks.setdefault(member.index if member else -1, []).append(Instant(step, stamp.time_s))
     found = (b.since(a) for track in tracks.values() for a, b in pairwise(track))
     return [interval for interval in found if interval.iteration > 0 and interval.time_s >= 0]

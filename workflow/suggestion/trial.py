@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -16,13 +15,14 @@ from workflow import plugins
 from workflow.config.loader import Config, load_config, parse
 from workflow.driver.planning.chain_defaults import with_chain_defaults
 from workflow.errors import ConfigError
+from workflow.holdout import holds_out_trajectory
 from workflow.ingest import chain as chains
 from workflow.ingest.offline import Selection, read_iterations
 from workflow.ingest.partition import HeldOutSelector
+from workflow.ingest.pipeline import DropReport, Pipeline
 from workflow.streams.layouts.numbering import Stamp
 from workflow.suggestion.inventory import Inventory
 from workflow.types import Box, Dropped, Frame
-from workflow.windows import NO_WINDOW
 
 FEW = 8  # outputs whose values are tried, if they give a sample
 
@@ -33,15 +33,11 @@ class Counts:
 
     training: int = 0
     validation: int = 0
-    dropped: Counter[str] = field(default_factory=Counter)
+    dropped: DropReport = field(default_factory=DropReport)
 
     @property
     def total(self) -> int:
         return self.training + self.validation + self.dropped.total()
-
-    def faults(self) -> list[tuple[str, int]]:
-        """Return the reasons other than the start of a time window, the most common first."""
-        return [item for item in self.dropped.most_common() if not item[0].startswith(NO_WINDOW)]
 
 
 def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Counts:
@@ -52,13 +48,13 @@ def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Coun
     counts, values, box = Counts(), np.empty(0), Box(index=0, offset=(0,), extent=(1,))
     with _without_window_warnings():
         for stamp in stamps:
-            if stamp.member is not None:
-                held_out = stamp.member.index % selector.every == 1
-            elif stamp.iteration in selector.known:
+            if stamp.member is None and stamp.iteration in selector.known:
                 counts.dropped["its step number is repeated"] += 1
                 continue
-            else:
+            if stamp.member is None:
                 held_out = selector.choose(stamp.iteration)
+            else:
+                held_out = holds_out_trajectory(stamp.member.index, selector.every)
             stage.windows.held_out = held_out
             frame = Frame(stream="", box=box, arrays={}, **vars(stamp))
             window = stage.windows.add(frame, values, dict.fromkeys(given, values))
@@ -88,14 +84,18 @@ def try_config(source: Inventory, text: str) -> list[str]:
                 f"Of {first}{counts.total} outputs, {counts.training} become training samples and "
                 f"{counts.validation} validation samples."
             )
-            lines += [f"{count} are dropped: {reason}." for reason, count in counts.faults()]
+            lines += [
+                f"{count} are dropped: {reason}." for reason, count in counts.dropped.faults()
+            ]
         elif spec["use"].endswith(":Subsample"):
             filled = sum(map(bool, source.species[spec["species"]].counts))
             lines.append(f"Of {len(source.boxes)} outputs, {filled} have particles for samples.")
     with _without_window_warnings():
         tried = _try_values(source, config)
     _require_samples(source, tried)
-    faults = [(why, count) for why, count in tried.faults() if not any(why in s for s in lines)]
+    faults = [
+        (why, count) for why, count in tried.dropped.faults() if not any(why in s for s in lines)
+    ]
     lines.append(
         f"The values of the first {tried.total} outputs were read; {tried.training} gave samples."
     )
@@ -116,12 +116,11 @@ def _try_values(source: Inventory, config: Config) -> Counts:
         layout=config.source.layout,
         engine=source.engine,
     )
-    counts = Counts()
+    counts, pipeline = Counts(), Pipeline(chain, seed=config.seed)
     with closing(iterations):
         for iteration in islice(filter(None, iterations), len(source.stamps)):
             reason = "it has none of the records"
-            for frame in iteration.frames_with_data():
-                made = chains.run(chain, frame, seed=0) if isinstance(frame, Frame) else frame
+            for made in map(pipeline.sample, iteration.frames_with_data()):
                 if not isinstance(made, Dropped):
                     counts.training += 1
                     break
@@ -134,9 +133,9 @@ def _try_values(source: Inventory, config: Config) -> Counts:
 
 
 def _require_samples(source: Inventory, counts: Counts) -> None:
-    if counts.training or not (source.recording.finished or counts.faults()):
+    if counts.training or not (source.recording.finished or counts.dropped.faults()):
         return
-    reasons = counts.faults() or counts.dropped.most_common()
+    reasons = counts.dropped.faults() or counts.dropped.most_common()
     raise ConfigError(
         f"{source.path}: none of {counts.total} outputs would become a training sample."
         + "".join(f" {count} are dropped: {reason}." for reason, count in reasons[:3])

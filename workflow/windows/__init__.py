@@ -1,6 +1,5 @@
 """What depends on the order of a source's outputs: time windows, static fields and blow-ups."""
 
-from workflow.windows.description import SourceDescription
 from workflow.windows.period import TIME_TOLERANCE, Instant, ModelStep, OutputPeriod
 from workflow.windows.tracks import (
     FILLING,
@@ -25,6 +24,5 @@ __all__ = [
     "Instant",
     "ModelStep",
     "OutputPeriod",
-    "SourceDescription",
     "TimeWindows",
 ]

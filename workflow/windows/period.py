@@ -7,9 +7,11 @@ import math
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from workflow.contract.comparison import TIME_TOLERANCE as TIME_TOLERANCE
+from workflow.types import Member
+
 log = logging.getLogger(__name__)
 
-TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times only roughly
 ANY_INTERVAL = 1.0  # the tolerance within which all positive times are equal
 INTERVAL = "interval_s"  # the parameter that holds the time from one frame to the next
 
@@ -34,6 +36,11 @@ class Instant(NamedTuple):
         return self.iteration == other.iteration or (self.time_s > 0 and same_time)
 
 
+def own_iteration(member: Member) -> int:
+    """Return a frame's iteration number in its member's output, or else its position there."""
+    return member.step if member.iteration is None else member.iteration
+
+
 @dataclass(frozen=True)
 class OutputPeriod:
     """Infers the interval between outputs: the shortest one that occurred twice in a row.
@@ -45,6 +52,7 @@ class OutputPeriod:
     confirmed: Instant | None = None
     last: Instant | None = None
     interval: Instant | None = None  # that led to `last`
+    warns: bool = True  # when the interval shrinks
 
     def after(self, now: Instant) -> OutputPeriod:
         """Return the estimate that includes another output."""
@@ -55,7 +63,7 @@ class OutputPeriod:
         interval = now.since(self.last)
         known = self.confirmed
         if interval.matches(self.interval) and not interval.matches(known):
-            if known is not None and interval.iteration < known.iteration:
+            if self.warns and known is not None and interval.iteration < known.iteration:
                 log.warning(
                     "Outputs are now %d iterations apart, but earlier time windows used %d. Set "
                     "the transform's 'period' to train on one interval only.",
@@ -64,7 +72,7 @@ class OutputPeriod:
                 )
             known = min(interval, known or interval)
         period = known or (interval if interval.iteration == 1 else None)
-        return OutputPeriod(period, known, now, interval)
+        return OutputPeriod(period, known, now, interval, self.warns)
 
 
 @dataclass(frozen=True, kw_only=True)

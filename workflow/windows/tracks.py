@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow import stored
+from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array, Box, FieldSummary, Frame
-from workflow.windows.description import SourceDescription
 from workflow.windows.growth import GrowthMonitor
-from workflow.windows.period import Instant, ModelStep
+from workflow.windows.period import Instant, ModelStep, own_iteration
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class TimeWindows:
     Attributes:
         held_out: Whether the frames now being added are for validation. Such frames appear only in
             windows that end with one.
-        description: The source so far, or that of the trained model.
+        description: The parameters, what varies and what is masked: so far, or in the training.
         growth: Rejects outputs that blew up, unless it is None.
         no_masks: Why frames with invalid cells cannot be used, or "".
         other_step: An interval that has repeated, while none was one model step.
@@ -104,11 +104,10 @@ class TimeWindows:
         self._given = tuple(given)
         self.held_out = False
         self.no_masks = ""
-        self.description = SourceDescription()
+        self.description = DataContract()
         self.growth: GrowthMonitor | None = GrowthMonitor()
         self.other_step: Instant | None = None
         self._stream = ""
-        self._trained = False
         self._matched = False
         self._tracks: dict[Place, tuple[Output, ...]] = {}
         self._kept: dict[tuple[int, int, str], _Given] = {}  # by place and record
@@ -121,12 +120,15 @@ class TimeWindows:
         """The interval between outputs, if it is known."""
         return self.step.known
 
-    def expect(self, facts: Mapping[str, Any]) -> None:
-        """Check frames against a trained model's "period" and "source", as far as it has them."""
-        if facts.get("period"):
-            self.step = self.step.fixed(Instant(*facts["period"]))
-        self.description = SourceDescription(**facts.get("source") or {})
-        self._trained = True
+    def contract(self) -> DataContract:
+        """Return what the windows have learned of the source."""
+        return replace(self.description, step=self.step.known)
+
+    def expect(self, contract: DataContract) -> None:
+        """Take the time step and the description of a trained model, as far as it has them."""
+        if contract.step:
+            self.step = self.step.fixed(Instant(*contract.step))
+        self.description = contract
 
     def step_mismatch(self) -> str:
         """Return the error message for `other_step`."""
@@ -151,8 +153,7 @@ class TimeWindows:
             given: The given fields that it has, by record.
 
         Raises:
-            ConfigError: The fields are not those that the model was trained on, or earlier
-                windows contain a fill value that only this frame reveals.
+            ConfigError: Earlier windows contain a fill value that only this frame reveals.
         """
         given = given or {}
         place = self._enter(frame)
@@ -226,6 +227,10 @@ class TimeWindows:
                 self.growth.running = alive
         return member.index, frame.box.index
 
+    def forget_outputs(self) -> None:
+        """Continue no window from the outputs so far."""
+        self._tracks = {}
+
     def _interrupt(self, place: Place) -> None:
         """Keep later windows from spanning a rejected frame, even if no step is known yet."""
         if track := self._tracks.get(place):
@@ -233,12 +238,6 @@ class TimeWindows:
 
     def _refusal(self, frame: Frame, place: Place) -> str:
         """Describe a frame's fields, and return why they cannot be used, or ""."""
-        if conflict := self.description.conflict(frame):
-            if self._trained:
-                raise ConfigError(f"{conflict}. Use data like that of the training.")
-            return conflict
-        for topic, difference in self.description.differences(frame):
-            self._warn(topic, difference)
         who = "the simulation" if frame.member is None else f"member {frame.member.index}"
         faults = []
         for path, field in frame.summaries.items():
@@ -255,9 +254,17 @@ class TimeWindows:
             self._ranges[path] = min(low, field.low), max(high, field.high)
             if field.invalid:
                 self._warn_invalid(frame, who, path, field)
-        if not (self._trained and self.description.components):
-            self.description = self.description.including(frame)
+        if not self.description.components:  # only that of a trained model has them
+            self._describe(frame)
         return ""
+
+    def _describe(self, frame: Frame) -> None:
+        fields = frame.summaries.values()
+        masked = any(field.invalid for field in fields)
+        if masked or frame.parameters.keys() - set(self.description.parameters):
+            fills = tuple(value for field in fields for value in field.fill_values)
+            new = DataContract(parameters=(*frame.parameters,), masked=masked, fill_values=fills)
+            self.description = self.description.including(new)
 
     def _unmasked_fills(self, frame: Frame) -> dict[str, float]:
         """Return the known fill values that fields are too uniform to reveal, as one at rest is.
@@ -316,7 +323,7 @@ class TimeWindows:
         if kept and kept.checksums == sums and stored.is_intact([kept.values]):
             return kept.values  # so that samples share it
         if kept and kept.checksums != sums and kept.stream == frame.stream:
-            self.description = self.description.with_varying(record)
+            self.description = self.description.including(DataContract(varying=(record,)))
             if kept.reused:
                 self._warn(
                     f"static {record}",
@@ -334,7 +341,7 @@ class TimeWindows:
         member = frame.member
         if member is not None:
             number = member.step
-            iteration = member.step if member.iteration is None else member.iteration
+            iteration = own_iteration(member)
         at = Instant(int(iteration), float(frame.time_s) if math.isfinite(frame.time_s) else 0.0)
         parameters = dict(frame.parameters)
         interval = None
@@ -345,7 +352,7 @@ class TimeWindows:
             for name, value in last.parameters.items():
                 constant = name not in self.description.varying
                 if constant and parameters.setdefault(name, value) != value:
-                    self.description = self.description.with_varying(name)
+                    self.description = self.description.including(DataContract(varying=(name,)))
         return Output(at, _corner(frame.box), self.held_out, number, parameters, interval, values)
 
     def _continued(self, place: Place, now: Output, dt_s: float) -> tuple[tuple[Output, ...], str]:
@@ -414,7 +421,7 @@ class TimeWindows:
             "format": FORMAT,
             "stream": self._stream,
             "inferred": {"period": self.step.known, "confirmed": self.step.confirmed},
-            "source": vars(self.description),
+            "source": self.description.history_facts(),
             "growth": self.growth.state() if self.growth else [],
             "ranges": self._ranges,
             "delivered": self._delivered,
@@ -444,7 +451,9 @@ class TimeWindows:
             inferred = about["inferred"]
             known = inferred["period"] and Instant(*inferred["period"])
             self.step = replace(self.step, known=known, confirmed=bool(inferred["confirmed"]))
-            self.description = SourceDescription(**about.get("source", {}))
+            self.description = replace(
+                DataContract.from_stored(about), components={}, dimensions={}
+            )
             self.growth = GrowthMonitor(about.get("growth", ()))
             self._ranges = about.get("ranges", {})
             self._delivered = about.get("delivered", True)

@@ -103,7 +103,7 @@ def test_inference_joins_recordings_in_any_order_under_a_fixed_name(tmp_path):
     first = write_series(tmp_path / "a.bp5", [10, 30, 20], records=("momentum", "mass"))
     other = write_series(tmp_path / "b.bp5", [20, 10, 30], records=("weighting",))
     chain = [SimpleNamespace(needs=lambda: ("e/momentum", "e/weighting"), makes=dict)]
-    iterations = [*filter(None, Source([first, other], chain, None, 10).read())]
+    iterations = [*filter(None, Source([first, other], chain, {}, 10).read())]
     assert [iteration.number for iteration in iterations] == [10, 30, 20]
     for frame in (frame for iteration in iterations for frame in iteration.frames):
         assert frame.stream == "infer-0"

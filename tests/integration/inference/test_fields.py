@@ -27,6 +27,7 @@ from tests.integration.inference.cases import (
     waves,
     write,
 )
+from transforms.fields import Channels
 from workflow import stored
 from workflow.cli.app import main
 from workflow.inference.pool import ActorPool
@@ -359,7 +360,8 @@ def test_a_model_of_patches_runs_on_whole_boxes_or_names_patch(tmp_path, capsys,
 
 def test_a_burst_after_a_sparse_secondary_stream_is_no_back_pressure(run, source, tmp_path):
     sparse = write(tmp_path / "sparse.bp5", [{"w": wave(0)}] * 2, 19 * PERIOD)
-    queue = IterationQueue(Source([source, sparse], (), None, 60).read(), size=4, lossless=False)
+    chain = [Channels(records=("u", "w"))]
+    queue = IterationQueue(Source([source, sparse], chain, {}, 60).read(), size=4, lossless=False)
     for output in range(20):
         wait_until(lambda: queue._ended or len(queue._waiting) == 4)
         work = queue.take()
@@ -398,7 +400,7 @@ def test_windows_that_share_large_frames_give_the_results_of_copies(tmp_path, mo
     monkeypatch.setattr(Network, "forward", lambda *given: calls.append(1) or predict(*given))
     monkeypatch.setattr(stored, "LARGE_BYTES", 1)
     shared = infer(run, tmp_path / "seen.bp5", tmp_path / "shared.bp5")
-    assert len(calls) == 3 * 11  # a prediction reuses the forecast before it
+    assert len(calls) == 2 + 3 * 11  # the self-check; a prediction reuses the forecast before it
     assert np.isfinite(shared[-1]["novelty"]).all()
     for ours, theirs in zip(shared, copied, strict=True):
         for score in ("novelty", "anomaly"):

@@ -22,5 +22,5 @@ MASK = {"use": "transforms.fields:Mask", "fill_value": 0}
 )
 def test_only_what_training_would_mask_is_a_fill_value(fill, chain, channel, masked):
     about = {"source": {"fill_values": [fill]}, "transforms": chain, "history": 1}
-    found = without_fills(np.array([[channel]], np.float32), about)
+    found = without_fills(np.array([[channel]], np.float32), about["source"]["fill_values"], about)
     assert np.isnan(found[0, 0]).tolist() == [masked, False, False]

@@ -137,7 +137,7 @@ def test_trajectories_in_groups_and_files_are_members(tmp_path):
         (0, False, 9, 9),
         (1, True, 10, 10),
         (2, False, 9, 109),
-        (3, False, 10, 110),
+        (3, True, 10, 110),
     ]
 
 

@@ -297,7 +297,7 @@ def test_parameters_that_are_written_only_with_the_static_fields_stay_available(
 def test_a_parameter_that_the_first_output_lacks_is_recorded():
     stage, values = NextStep(**U), [{"b": 1.0}, {"a": 2.0, "b": 1.0}]
     samples([stage], [frame(i, {"u": X}, parameters=p) for i, p in enumerate(values)])
-    assert stage.windows.description.parameters == ["a", "b"]
+    assert stage.windows.description.parameters == ("a", "b")
 
 
 def test_forcing_that_changes_is_never_reused():

@@ -31,7 +31,9 @@ from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter, w
 from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
+from workflow.protocols import SELF_CHECK
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
+from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     BEST,
     INCOMPLETE,
@@ -43,7 +45,6 @@ from workflow.state.checkpoint import (
     write_weights,
 )
 from workflow.state.frame_writer import run_here
-from workflow.state.source_facts import WINDOWS
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ class RunSnapshot(DataSnapshot):
     weights: Any  # reference to a learner's state
     request: Any = None  # the call that returns it
     losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
+    check: ActorFuture | None = None  # returns the entry of the model's self-check
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
     interim: bool = False  # the run stops between two of its regular comparisons
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
@@ -225,7 +227,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         ranking = self.best.ranking if self.best else None
         return (
             checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
-            | describe_windows(self._run)
+            | describe_data(self._run)
             | ({BEST: ranking.fields()} if ranking else {})
         )
 
@@ -248,8 +250,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
-            facts=describe_windows(run),
+            facts=describe_data(run),
             losses=divergence.request_losses(run, source.node),
+            check=self._request_check(source.node),
         )
         if self.best:
             snapshot.rivals = self.best.request(source.node)
@@ -264,6 +267,16 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         for reducer in run.training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
         return snapshot
+
+    def _request_check(self, learner: ActorHandle) -> ActorFuture | None:
+        if not hasattr(self._run.plan.learner, SELF_CHECK):
+            return None
+        return self._run.learners.validate(learner, SELF_CHECK)
+
+    def _check_of(self, call: ActorFuture | None) -> dict[str, Any]:
+        with suppress(Exception):  # it must not cost the checkpoint
+            return dict(self._run.executor.fetch(call.reference)) if call else {}
+        return {}
 
     def _digest_arrived(self, snapshot: RunSnapshot, digest: str) -> None:
         snapshot.digest = digest
@@ -303,6 +316,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 moments=snapshot.moments,
                 facts=checkpoint_metadata(run.plan, digest)
                 | dict(snapshot.facts)
+                | self._check_of(snapshot.check)
                 | divergence.checkpoint_verdict(run.executor, snapshot.losses)
                 | ({BEST: ranking.fields()} if ranking else {}),
                 keep=run.config.learners.keep_checkpoints,
@@ -372,13 +386,11 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
         "normaliser": repr(plan.normaliser),
         "chain": [repr(stage) for stage in plan.chain],
         "seed": plan.config.seed,
+        plugin_code.KEY: plan.code,
         "kept": resume.fixed_settings(plan),
     }
 
 
-def describe_windows(run: RunContext) -> dict[str, Any]:
-    """Return what inference needs to know of the time windows; see `source_facts`."""
-    if (ordered := run.ingest.in_flight.ordered) is None:
-        return {WINDOWS: {"period": None, "source": None}}
-    windows = ordered.windows
-    return {WINDOWS: {"period": windows.period, "source": vars(windows.description)}}
+def describe_data(run: RunContext) -> dict[str, Any]:
+    """Return the entry of checkpoint.json with the contract of the run's data."""
+    return run.ingest.in_flight.contract().to_stored()

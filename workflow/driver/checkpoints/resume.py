@@ -28,7 +28,7 @@ from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.context import DataContext, RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
-from workflow.driver.planning.plan import Plan
+from workflow.driver.planning.plan import Plan, with_first_rules
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
@@ -56,6 +56,7 @@ from workflow.state.frame_files import LostSource
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
+from workflow.state.source_facts import stored_contract
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 
@@ -73,7 +74,14 @@ FREE = (  # keys of `replay` that may change
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"
 # Field values that select the behaviour of checkpoints written before the field existed.
-FORMER = (("by", "uniform"), ("outlier", None), ("float64", True), ("ascending", False))
+FORMER = (
+    ("keep_statistics", False),
+    ("by", "uniform"),
+    ("outlier", None),
+    ("float64", True),
+    ("ascending", False),
+)
+RULES = "rules"  # key of the fixed settings; see `Plan.rules`
 FLOOR = "transforms.normaliser.floor"
 
 
@@ -256,6 +264,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
         **design_settings(config),
         **({"validation.data": "set"} if config.validation.data else {}),  # its files may move
+        **({RULES: plan.rules} if plan.rules > 1 else {}),
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
@@ -284,6 +293,13 @@ def describe_plugin(plugin: Any) -> Any:
     return {"use": plugins.path_of(plugin)}
 
 
+def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
+    """Return the plan that continues a checkpoint: with its contract, and under its rules."""
+    if RULES not in facts["kept"]:
+        plan = with_first_rules(plan)
+    return dataclasses.replace(plan, contract=stored_contract(facts))
+
+
 def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     """Check that a plan can resume from a checkpoint.
 
@@ -291,6 +307,7 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         ConfigError: The step limit has been reached, or fixed settings have changed. The
             message lists every changed key.
     """
+    plan = as_begun(plan, saved.facts)
     limit = plan.config.limits.max_steps
     step = saved.facts["step"]
     if limit is not None and step >= limit:

@@ -19,10 +19,12 @@ from workflow.context_arrays import without_context
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
+from workflow.ensemble.design import Design
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.cursor import transferred_bytes
 from workflow.ingest.offline import Selection, read_iterations
+from workflow.ingest.pipeline import Pipeline
 from workflow.loggers.processes import check_loggers
 from workflow.model_abilities import wants_context
 from workflow.protocols import Producer
@@ -154,7 +156,8 @@ def _obstacle(plan: Plan) -> str:
     """Return why no sample can be had quickly and without side effects, or ""."""
     source = plan.config.source
     producer: Any = plan.producer
-    if source.secondary_streams or (source.ensemble and not is_generator(source.producer)):
+    is_joined = source.secondary_streams and producer is not None
+    if is_joined or (source.ensemble and not is_generator(source.producer)):
         return "a sample needs several streams or ensemble members"
     if producer is None:
         return "" if plan.records else "the source is live, and reading would consume its data"
@@ -178,7 +181,7 @@ def _recorded(plan: Plan, selection: Selection) -> Generator[Sequence[Frame | Dr
     source = plan.config.source
     assert source.contact is not None
     iterations = read_iterations(
-        [Path(source.contact)],
+        [Path(source.contact), *(Path(s.contact) for s in source.secondary_streams.values())],
         selection,
         name=source.name,
         layout=source.layout,
@@ -186,22 +189,18 @@ def _recorded(plan: Plan, selection: Selection) -> Generator[Sequence[Frame | Dr
     )
     with closing(iterations), suppress(DataError):  # a run skips unreadable iterations
         for iteration in iterations:
-            if iteration is None:
-                return
-            yield iteration.frames
+            if iteration is not None:
+                yield iteration.frames
 
 
 def _produced(
     plan: Plan, producer: Producer, selection: Selection
 ) -> Generator[Sequence[Frame | Dropped]]:
-    for frames in producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
+    config = plan.config
+    seed = Design(config).member(0).seed if config.source.ensemble else config.seed
+    for frames in producer.iterations(seed, hosting=Hosting.INLINE):
         if plan.records is None:
             chains.check(plan.chain, producer.offers())
-        if not (selection.tiles or wants_context(plan.model)):
-            records = chains.offered_records(plan.chain, producer.offers())
-            yield [_copy_records(frame, records) for frame in frames]
-            continue
-        # Only a reader can cut tiles, and give the boxes their cell size.
         stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
         stream.put(frames)
         arrival = stream.reader().poll()
@@ -209,17 +208,12 @@ def _produced(
             yield selection.copy(arrival).frames
 
 
-def _copy_records(frame: Frame, records: Sequence[str]) -> Frame:
-    prefixes = tuple(f"{record}/" for record in records)
-    arrays = {name: a.copy() for name, a in frame.arrays.items() if f"{name}/".startswith(prefixes)}
-    return replace(frame, arrays=arrays)
-
-
 def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
     """Return a sample, or why there is none. Later frames may still yield samples in a run."""
-    chain, reason = copy.deepcopy(plan.chain), "no readable frames"
+    chain, reason = plan.chain, "no readable frames"
+    pipeline = Pipeline(chain, seed=plan.config.seed)
     dropped: Frame | None = None
-    windows = chains.time_windows(chain)
+    windows = pipeline.windows
     span = max(0, windows.length - 2) * windows.stride if windows else 0
     with _stage("the source"), closing(_iterations(plan)) as iterations:
         for frames in itertools.islice(
@@ -227,11 +221,7 @@ def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
         ):
             for frame in frames:
                 with _stage("the transforms"):
-                    outcome = (
-                        frame
-                        if isinstance(frame, Dropped)
-                        else chains.run(chain, frame, seed=plan.config.seed)
-                    )
+                    outcome = pipeline.sample(frame)
                 if isinstance(outcome, Sample):
                     sizes.read_bytes = transferred_bytes([frame])
                     return outcome

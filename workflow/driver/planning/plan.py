@@ -22,6 +22,7 @@ from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
+from workflow.contract import DataContract
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.planning.chain_defaults import (
@@ -31,6 +32,7 @@ from workflow.driver.planning.chain_defaults import (
     with_chain_defaults,
     with_source_defaults,
 )
+from workflow.driver.planning.pretrained import adapt_to_pretrained
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
     InPlaceLearner,
@@ -44,13 +46,12 @@ from workflow.driver.plugin_abilities import (
     ComputesGradients,
     HasBoxIndices,
     HasLag,
-    KeepsStatistics,
 )
 from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
-from workflow.model_abilities import ModelAttributes, supports
+from workflow.model_abilities import supports
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -61,6 +62,7 @@ from workflow.protocols import (
     Transform,
     Weighing,
 )
+from workflow.state.plugin_code import describe_code
 from workflow.streams.generator import build_producer
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
@@ -74,6 +76,9 @@ log = logging.getLogger(__name__)
 
 MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
 MAX_GRID_DIMENSIONS = 16
+# Under the rules of version 1, a file's trajectories are held out with a fixed stride, and
+# `init_from` takes only the weights by default. A resumed run keeps its rules.
+RULES_VERSION = 2
 
 # Modules in which plug-ins given by a bare name are looked up.
 RULES = "learners.reducers"
@@ -113,6 +118,10 @@ class Plan:
     moments: Mapping[str, Array] = field(default_factory=dict)  # to start from
     iterations: int | None = None  # of the source or one ensemble member, if known before the start
     sampler: Sampler | None = None  # builds the batches, if they hold only parts of the samples
+    pretrained: Mapping[str, Any] | None = None  # see `Pretrained.source`
+    code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
+    contract: DataContract | None = None  # of the run that is resumed
+    rules: int = RULES_VERSION  # under which the run began
 
     @property
     def lag(self) -> int:
@@ -220,7 +229,8 @@ def _plan(config: Config) -> Plan:
     )
     _check_memories(config, assignment, chain)
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
-    normaliser, moments = _pretrained_statistics(model, normaliser)
+    pretrained = adapt_to_pretrained(model, normaliser)
+    model, normaliser = pretrained.model, pretrained.normaliser
     schema = infer_source_schema(config, producer)
     config = with_source_defaults(config, schema)
     boxes = schema.boxes
@@ -277,21 +287,21 @@ def _plan(config: Config) -> Plan:
         boxes=boxes,
         records=schema.records,
         iterations=schema.iterations,
-        moments=moments,
+        moments=pretrained.moments,
+        pretrained=pretrained.source,
+        code=describe_code(
+            config.learners.model, [config.transforms.chain, config.transforms.normaliser]
+        ),
         sampler=sampler,
     )
 
 
-def _pretrained_statistics(model: Any, normaliser: Any) -> tuple[Any, Mapping[str, Array]]:
-    """Return the normaliser and its first moments, which `keep_statistics` loads and freezes."""
-    if not (supports(model, KeepsStatistics) and model.keep_statistics):
-        return normaliser, {}
-    if not hasattr(normaliser, "freeze_after"):
-        raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
-    moments = plugins.load("learners.replica.pretrained:pretrained_moments", "learners")(
-        ModelAttributes(model).init_from
-    )
-    return replace(normaliser, freeze_after=normaliser.freeze_after or 1), moments
+def with_first_rules(built: Plan) -> Plan:
+    """Return the plan of a run that began under the rules of version 1."""
+    config = built.config
+    normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
+    own = adapt_to_pretrained(build_model(config, built.chain), normaliser, by_default=False)
+    return replace(built, rules=1, model=own.model, normaliser=own.normaliser, moments=own.moments)
 
 
 def _check_average(config: Config, learner: Any) -> None:

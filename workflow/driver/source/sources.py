@@ -148,6 +148,10 @@ class _BaseSource:
     def __init__(self, plan: Plan, first: int) -> None:
         self._source = plan.config.source
         self._validate_every = plan.config.validation.every
+        known = plan.contract.dimensions if plan.contract else {}
+        self._layout = self._source.layout
+        if self._layout is not None:
+            self._layout = self._layout.expecting(known, strided=plan.rules == 1)
         self.first = first
         self.epoch = first - 1
         self.patience_s = self._source.stream.open_timeout_s
@@ -204,7 +208,7 @@ class _BaseSource:
             lost_s=stream.lost_timeout_s,
             foreign=self._source.contact is not None,
             idle_s=self._source.idle_s,
-            layout=self._source.layout,
+            layout=self._layout,
             validate_every=self._validate_every,
         )
 

@@ -39,11 +39,13 @@ from workflow.ingest.chain.description import (
     time_windows,
 )
 from workflow.ingest.chain.field_check import FieldCheck, with_field_check
+from workflow.ingest.chain.members import MemberChains
 from workflow.ingest.chain.sampling import draw_ranges, except_unequal, frame_rng
 from workflow.transform_abilities import Shape
 
 __all__ = [
     "FieldCheck",
+    "MemberChains",
     "Shape",
     "add_to_window",
     "after_window",

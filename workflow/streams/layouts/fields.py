@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import DataError
+from workflow.streams.layouts.dimensions import LONGITUDES, as_labels, longitude_order
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
-from workflow.streams.openpmd.schema import AXES, UNIT_LABEL
+from workflow.streams.openpmd.schema import AXES, DIMENSIONS, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
-from workflow.types import DIMENSIONLESS, Array
+from workflow.types import DIMENSIONLESS, Array, Dimension
 
 UNEVEN = 0.01  # of a cell; allows for coordinates in single precision
 NO_DIMENSION = np.array(DIMENSIONLESS)
@@ -22,7 +25,7 @@ NO_DIMENSION = np.array(DIMENSIONLESS)
 class Fields:
     """A field that lacks an axis of the grid, or has one cell along it, is repeated along it.
 
-    An axis whose coordinates decrease is reversed.
+    An axis whose coordinates decrease is reversed. Longitudes take the known convention.
 
     Attributes:
         components: The field and component index of each path, such as "T" or "velocity/0".
@@ -43,6 +46,9 @@ class Fields:
             for key, view in self.views.items()
         }
         self._reversed = [a for a in self._axes if self._is_reversed(a)]
+        self._known_x, self._order_x = self._known_longitudes()
+        if self._order_x is not None and "x" in self._reversed:
+            self._reversed.remove("x")
         self.components: dict[str, tuple[str, int]] = {}
         for key, view in self.views.items():
             width = len(str(len(view.components) - 1))  # so that the names sort in order
@@ -60,7 +66,15 @@ class Fields:
         """Return the attributes of the meshes, by their path relative to the meshes' group."""
         if not self.views:
             return {}
-        origin, spacing = np.array([self._cells(axis) for axis in self._axes]).T
+        grid = {axis: self._grid_dimension(axis) for axis in self._axes}
+        origin = np.array([dimension.origin or 0.0 for dimension in grid.values()])
+        spacing = np.array([dimension.spacing or 1.0 for dimension in grid.values()])
+        named = {}
+        for key, view in self.views.items():
+            if view.info.dimensions or self._output.layout.coordinates:
+                dimensions = self._dimensions(view, grid)
+                self._output.outputs.known.setdefault(key, dimensions)
+                named[f"{key}/{DIMENSIONS}"] = json.dumps(dimensions)
         shared = {
             "geometry": "cartesian",
             "axisLabels": self._axes,
@@ -76,7 +90,31 @@ class Fields:
             **{f"{key}/{name}": value for key in self.views for name, value in shared.items()},
             **{f"{path}/{name}": value for path in self.components for name, value in own.items()},
             **{f"{key}/{UNIT_LABEL}": view.unit for key, view in self.views.items() if view.unit},
+            **named,
         }
+
+    def _dimensions(self, view: ArrayView, grid: dict[str, Dimension]) -> tuple[Dimension, ...]:
+        """Describe a field's axes, in an order that does not depend on how they are stored."""
+        labels = self._output.outputs.labels(view.spec, view.info)
+        chosen = tuple(labels[i] for i in view.components) if labels else ()
+        known = {**grid, "component": Dimension("component", values=chosen)}
+        found = []
+        for axis, name in zip_longest(view.spec.axes, view.info.dimensions, fillvalue=""):
+            dimension = known.get(axis, Dimension(axis))
+            found.append(dimension._replace(name=name or dimension.name))
+        return tuple(sorted(found, key=lambda dimension: dimension.axis))
+
+    def _known_longitudes(self) -> tuple[Dimension | None, Array | None]:
+        """Return the known axis x and its stored indices, if this output has another convention."""
+        outputs = self._output.outputs
+        name = self._output.layout.coordinates.get("x", "")
+        known = (d for key in self.views for d in outputs.known.get(key, ()) if d.axis == "x")
+        if not name or (first := next(known, None)) is None:
+            return None, None
+        in_degrees = outputs.attributes_of(name).get("units") == "degrees_east"
+        values = self._coordinates(name) if in_degrees or name.lower() in LONGITUDES else None
+        same_size = all(shape[-1] == first.size for shape in self.shapes.values())
+        return first, longitude_order(values, first) if values is not None and same_size else None
 
     def _coordinates(self, name: str | None) -> Array | None:
         if not name or (stored := self._output.small(name)) is None:
@@ -109,18 +147,23 @@ class Fields:
         start = (size - at - n if axis in self._reversed else at for axis, size, at, n in parts)
         return tuple(start), span[1]
 
-    def _cells(self, axis: Any) -> tuple[float, float]:
-        """Return the origin and cell size along an axis; unit cells unless they are uniform."""
-        name = self._output.layout.coordinates.get(axis)
+    def _grid_dimension(self, axis: Any) -> Dimension:
+        """Describe an axis. Without even coordinates, a mesh has unit cells along it."""
+        name = self._output.layout.coordinates.get(axis, "")
+        dimension = Dimension(axis, name, self._grid[axis])
+        if axis == "x" and self._known_x and self._order_x is not None:
+            return self._known_x
         if (values := self._coordinates(name)) is None:
-            return 0.0, 1.0
+            return dimension
         if values.size not in values.shape or abs(values.size - self._grid[axis]) > 1:
             raise DataError(
                 f"source.layout.coordinates.{axis}: '{name}' has the shape {values.shape}, but the "
                 f"fields have {self._grid[axis]} cells along {axis}. Check the order of their axes."
             )
-        spacing = uniform_spacing(values)
-        return (float(values.real.min()), abs(spacing)) if spacing else (0.0, 1.0)
+        if spacing := uniform_spacing(values):
+            return dimension._replace(origin=float(values.real.min()), spacing=abs(spacing))
+        labels = as_labels(values.real)
+        return dimension._replace(values=labels[::-1] if axis in self._reversed else labels)
 
     def spans(self, path: str) -> list[Span]:
         """Return the blocks of a component. Static fields leave the boxes to the others."""
@@ -146,12 +189,17 @@ class Fields:
             view = self.views[key]
             parts = zip(self._axes, *self._mirrored(key, span), strict=True)
             where = {axis: (at, n) for axis, at, n in parts if not _repeats(view, axis)}
+            if self._order_x is not None:
+                where.pop("x", None)
             requests.append((view.name, view.request(self._output.where | where, components)))
         found = {}
         read = self._output.store.fetch(requests)
         for ((key, span), components), array in zip(regions.items(), read, strict=True):
             view = self.views[key]
             split = view.split(view.decoded(array), self._axes, components)
+            if self._order_x is not None and not _repeats(view, "x"):
+                cells = self._order_x[span[0][-1] :][: span[1][-1]]
+                split = [part.take(cells, axis=-1) for part in split]
             if self._reversed:
                 axes = tuple(map(self._axes.index, self._reversed))
                 split = [np.flip(part, axes).copy() for part in split]

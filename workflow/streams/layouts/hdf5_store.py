@@ -106,6 +106,9 @@ class Hdf5Store(FileStore):
             found.setdefault("_FillValue", as_attribute(fill))
         return {key: value for key, value in found.items() if value is not None}
 
+    def texts(self, name: str) -> Array:
+        return np.asarray(self._node(name)[...])
+
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         for _ in range(RETRIES if self._growing else 0):
             try:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import netCDF4
+import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.layouts.netcdf_size import required_bytes
@@ -53,6 +54,9 @@ class NetcdfStore(FileStore):
             default = netCDF4.default_fillvals[node.dtype.str[1:]]
             found.setdefault("_FillValue", as_attribute(default))
         return {key: value for key, value in found.items() if value is not None}
+
+    def texts(self, name: str) -> Array:
+        return np.asarray(self._variables[name][...])
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         array: Array = self._variables[name][where or ...]

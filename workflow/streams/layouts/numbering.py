@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from workflow.holdout import holds_out_trajectory
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Member
@@ -54,11 +55,15 @@ class Numbering:
     spans it. If files count their times from different dates, a trajectory keeps its first.
 
     Args:
-        validate_every: One in this many trajectories is held out, starting with the second.
+        validate_every: One in this many trajectories is held out.
         live: Readers may join late, so numbers must not depend on earlier outputs.
+        strided: Hold out the second of each group, as runs of earlier releases did.
     """
 
-    def __init__(self, notices: StreamWarnings, *, validate_every: int, live: bool) -> None:
+    def __init__(
+        self, notices: StreamWarnings, *, validate_every: int, live: bool, strided: bool = False
+    ) -> None:
+        self._strided = strided
         self._notices = notices
         self._every, self._live = validate_every, live
         self._tracks: dict[int | None, _Track] = {}
@@ -90,10 +95,11 @@ class Numbering:
         if at.member is None:
             iteration = step + track.restarts * (own is None) * (layout.step_interval or 1)
             return Stamp(iteration=iteration, time_s=time_s, dt_s=track.dt_s, member=None)
+        index = at.member % self._every if self._strided else at.member
         member = Member(
             index=at.member,
             step=at.ordinal + track.restarts,
-            held_out=at.member % self._every == 1,
+            held_out=holds_out_trajectory(index, self._every),
             running=at.running,
             iteration=step,
         )

@@ -15,11 +15,18 @@ from workflow.errors import DataError
 from workflow.plugins import suggest_name
 from workflow.streams.files.names import natural_order
 from workflow.streams.layouts.decoding import Decoder, coordinate_decoder
+from workflow.streams.layouts.dimensions import (
+    Labels,
+    as_labels,
+    with_known_axes,
+    with_known_components,
+)
 from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
-from workflow.streams.layouts.store import Store, whole
+from workflow.streams.layouts.store import ArrayInfo, HasTexts, Store, whole
 from workflow.streams.layouts.times import reference_s, unit_s
 from workflow.streams.layouts.view import ArrayView
-from workflow.types import Array
+from workflow.transform_abilities import supports
+from workflow.types import Array, Dimension
 
 PATTERNS = {"trajectory": r"[^/]+", "step": r"\d+", "time": r"-?\d+(?:[._]\d+)?(?:[eE][-+]?\d+)?"}
 
@@ -42,10 +49,21 @@ class Segment:
 
 
 class Outputs:
-    """The outputs in one store. Small arrays and attributes are read once for all of them."""
+    """The outputs in one store. Small arrays and attributes are read once for all of them.
 
-    def __init__(self, store: Store, layout: SourceLayout) -> None:
+    Fields are read in the order of their `known` dimensions, to which their first output adds.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        layout: SourceLayout,
+        known: dict[str, tuple[Dimension, ...]] | None = None,
+    ) -> None:
         self.store, self.layout = store, layout
+        self.known = {} if known is None else known
+        self._keys = {id(spec): key for key, spec in layout.fields.items()}
+        self._labels_in = lru_cache(maxsize=64)(lambda name: _labels(store, name))
         self.attributes_of = lru_cache(maxsize=256)(store.attributes_of)
         self.decoder_of = lru_cache(maxsize=64)(lambda n: coordinate_decoder(self.attributes_of(n)))
         self.small = lru_cache(maxsize=64)(lambda name: _small(store, name))
@@ -153,7 +171,20 @@ class Outputs:
         """Return a declared array, or None if the store lacks it."""
         name = expand(spec.array, names)
         info = self.store.info(name)
-        return ArrayView(name, spec, info, self.attributes_of(name)) if info else None
+        if info is None:
+            return None
+        if info.dimensions and (known := self.known.get(self._keys.get(id(spec), ""))):
+            spec = with_known_axes(spec, info, known)
+            spec = with_known_components(spec, self.labels(spec, info), known)
+        return ArrayView(name, spec, info, self.attributes_of(name))
+
+    def labels(self, spec: ArraySpec, info: ArrayInfo) -> Labels:
+        """Return the coordinates of an array's only component axis, if the file has them."""
+        if spec.axes.count("component") != 1 or len(info.scales) != len(spec.axes):
+            return ()
+        axis = spec.axes.index("component")
+        labels = self._labels_in(info.scales[axis]) if info.scales[axis] else ()
+        return labels if len(labels) == info.shape[axis] else ()
 
     def nothing_declared(self) -> DataError:
         """Return the error for a store that fails `has_data`."""
@@ -274,6 +305,13 @@ def _small(store: Store, name: str) -> Array | None:
     owner, _, key = name.rpartition("/")
     value = store.attributes_of(owner).get(key)
     return value if isinstance(value, np.ndarray) else None
+
+
+def _labels(store: Store, name: str) -> Labels:
+    values = _small(store, name)
+    if values is None and supports(store, HasTexts):
+        values = store.texts(name)
+    return () if values is None else as_labels(values)
 
 
 def expand(template: str, names: Mapping[str, str]) -> str:

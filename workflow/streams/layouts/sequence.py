@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 
+from workflow.contract.units import same_unit
 from workflow.errors import ConfigError
 from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.numbering import Numbering, Position
@@ -13,7 +14,6 @@ from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import KeptArray, LastingStore, Store
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.windows.units import same_unit
 
 
 class OutputSequence:
@@ -28,7 +28,11 @@ class OutputSequence:
         live: bool = False,
     ) -> None:
         self.layout = layout
-        self._numbering = Numbering(notices, validate_every=validate_every, live=live)
+        dimensions, strided = layout.expectations()
+        self._dimensions = dict(dimensions)  # of each field: the model's, or else its first
+        self._numbering = Numbering(
+            notices, validate_every=validate_every, live=live, strided=strided
+        )
         self._units: dict[str, str] = {}  # the first that each array has stated
         self._kept: dict[str, KeptArray] = {}
         self._edges: dict[str, EdgeCache] = defaultdict(EdgeCache)
@@ -80,7 +84,7 @@ class OutputSequence:
         self._interleaved = not alone and not (separate and layout.has_axis("time"))
         if self._interleaved:
             store = LastingStore(store, layout.lasting(), self._kept)
-        self.outputs = Outputs(store, layout)
+        self.outputs = Outputs(store, layout, self._dimensions)
         if not self.outputs.has_data():
             return
         segments = self.outputs.segments()

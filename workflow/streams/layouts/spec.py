@@ -6,9 +6,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PrivateAttr, model_validator
 
 from workflow.streams.openpmd.schema import AXES, OFF_GRID
+from workflow.types import Dimension
 
 Axis = Literal["x", "y", "z", "component", "time", "trajectory", "point"]
 PLACEHOLDER = re.compile(r"\{(trajectory|step|time)\}")
@@ -146,6 +147,8 @@ class SourceLayout(_Section):
     points: dict[str, PointTable] = Field(
         {}, description="Tables of points, by the name of their species."
     )
+    _dimensions: Mapping[str, tuple[Dimension, ...]] = PrivateAttr({})
+    _strided: bool = PrivateAttr(False)
 
     @model_validator(mode="after")
     def _check(self) -> SourceLayout:
@@ -244,8 +247,23 @@ class SourceLayout(_Section):
 
     def assuming(self, steps: int, time_s: float) -> SourceLayout:
         """Return a layout for data that may lack steps and times, and has this interval."""
-        interval = {"step_interval": steps, "time_interval": time_s if time_s > 0 else steps}
+        interval: dict[str, float] = {"step_interval": steps}
+        if self.time or "time" in self.placeholders:  # otherwise the time follows from the steps
+            interval["time_interval"] = time_s if time_s > 0 else steps
         return self.model_copy(update=interval)
+
+    def expecting(
+        self, dimensions: Mapping[str, tuple[Dimension, ...]], *, strided: bool = False
+    ) -> SourceLayout:
+        """Return the layout of a model whose fields have these dimensions; see `Numbering` too."""
+        layout = self.model_copy()
+        layout._dimensions = dimensions
+        layout._strided = strided
+        return layout
+
+    def expectations(self) -> tuple[Mapping[str, tuple[Dimension, ...]], bool]:
+        """Return the arguments of `expecting`."""
+        return self._dimensions, self._strided
 
 
 def _check_axes(

@@ -13,6 +13,7 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.openpmd.step import Span, StreamWarnings
+from workflow.transform_abilities import supports
 from workflow.types import Array
 
 NUMERIC = "biufc"  # kinds of dtype
@@ -65,6 +66,11 @@ class Store(Protocol):
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         """Read selections of arrays, as in `StreamStep.fetch`."""
         ...
+
+
+class HasTexts(Protocol):
+    def texts(self, name: str) -> Array | None:
+        """Return an array of texts that a `Store` names among the `scales` of another."""
 
 
 class FileStore(ABC):
@@ -174,6 +180,9 @@ class LastingStore:
     def attributes_of(self, owner: str) -> dict[str, Any]:
         kept = self._kept.get(owner)
         return kept.attributes if kept else self._store.attributes_of(owner)
+
+    def texts(self, name: str) -> Array | None:
+        return self._store.texts(name) if supports(self._store, HasTexts) else None
 
     def spans(self, variable: str) -> list[Span]:
         kept = self._kept.get(variable)

@@ -12,8 +12,8 @@ from typing import Any
 
 import cftime
 
+from workflow.contract.units import seconds_in
 from workflow.streams.layouts.decoding import unit_label
-from workflow.windows.units import seconds_in
 
 log = logging.getLogger(__name__)
 

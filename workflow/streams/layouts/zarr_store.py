@@ -73,6 +73,10 @@ class ZarrStore(FileStore):
         found = {key: as_attribute(value) for key, value in given.items()}
         return {key: value for key, value in found.items() if value is not None}
 
+    def texts(self, name: str) -> Array | None:
+        node = self._nodes[name]
+        return np.asarray(node[...]) if isinstance(node, zarr.Array) else None
+
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         node = self._nodes[name]
         values = np.asarray(node[where])

@@ -6,14 +6,15 @@ caller asks for it with `again`. Malformed records are skipped with a warning.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.openpmd.schema import JSON_SUFFIX, PATCHES, UNIT_LABEL
+from workflow.streams.openpmd.labels import decode_dimensions
+from workflow.streams.openpmd.schema import DIMENSIONS, JSON_SUFFIX, PATCHES, UNIT_LABEL
 from workflow.streams.openpmd.step import (
     StreamStep,
     StreamWarnings,
@@ -23,7 +24,7 @@ from workflow.streams.openpmd.step import (
     path_of,
     read_attribute,
 )
-from workflow.types import DIMENSIONLESS, Array, Unit
+from workflow.types import DIMENSIONLESS, Array, Dimension, Unit
 
 
 class Contents:
@@ -278,6 +279,14 @@ class Contents:
             time_offset=self.number(f"{record}/timeOffset", 0.0),
             label=label if isinstance(label, str) else "",
         )
+
+    def dimensions(self, components: Iterable[str]) -> dict[str, tuple[Dimension, ...]]:
+        """Return the dimensions that the meshes of some components state, by record."""
+        meshes = {c.partition("/")[0]: c for c in components if self.is_mesh(c)}
+        texts = {
+            m: self.step.attribute(f"{self.record(c)}/{DIMENSIONS}") for m, c in meshes.items()
+        }
+        return {mesh: decode_dimensions(t) for mesh, t in texts.items() if isinstance(t, str)}
 
     def below(self) -> Mapping[str, Any]:
         """Return this iteration's attributes by relative path, with string lists restored."""

@@ -39,7 +39,7 @@ from workflow.streams.openpmd.schema import (
 )
 from workflow.streams.openpmd.series import read_series
 from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read_attribute
-from workflow.types import Array, Box, Dropped, Frame, Key, Series, Unit
+from workflow.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 
 BOOLEAN = "__is_boolean__"  # prefix with which openPMD-api marks boolean attributes
 BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer regenerates
@@ -190,13 +190,16 @@ class Iteration:
             return [self._dropped(box, f"missing: {missing}") for box in boxes]
         try:
             units = {component: self.contents.unit(component) for component in components}
+            dimensions = self.contents.dimensions(components)
             plans = [self._plan(components, box, draw) for box in boxes]
             fetched = iter(self._fetch(plans))
             gathered = self._gather(plans)
         except DataError as e:
             return [self._dropped(box, f"unreadable: {e}") for box in boxes]
         return [
-            plan if isinstance(plan, Dropped) else self._frame(box, plan, fetched, gathered, units)
+            plan
+            if isinstance(plan, Dropped)
+            else self._frame(box, plan, fetched, gathered, units, dimensions)
             for box, plan in zip(boxes, plans, strict=True)
         ]
 
@@ -326,6 +329,7 @@ class Iteration:
         fetched: Iterator[Array],
         gathered: dict[str, Iterator[Array]],
         units: dict[str, Unit],
+        dimensions: dict[str, tuple[Dimension, ...]],
     ) -> Frame:
         """Take the next box's arrays from `fetched` and `gathered`, and check them."""
         arrays = {
@@ -347,6 +351,7 @@ class Iteration:
             particles=self._particles(plan, box),
             member=self.member,
             parameters=self.parameters,
+            dimensions=dimensions,
         )
 
     def _dropped(self, box: Box, reason: str) -> Dropped:

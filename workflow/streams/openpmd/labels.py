@@ -1,16 +1,17 @@
-"""Store a frame's ensemble member and parameters as one JSON attribute of its iteration."""
+"""Store a frame's ensemble member, parameters and dimensions as JSON attributes."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.types import Frame, Member
+from workflow.types import Dimension, Frame, Member
 
 LABEL = "billowLabel"
 
@@ -60,3 +61,13 @@ def decode_label(text: Any) -> tuple[Member | None, dict[str, float]]:
         return member, check_parameters(label["parameters"])
     except (TypeError, ValueError, KeyError, AttributeError) as e:
         raise DataError(f"The attribute {LABEL} is malformed: {e!r}.") from e
+
+
+@lru_cache(maxsize=64)
+def decode_dimensions(text: str) -> tuple[Dimension, ...]:
+    """Return the dimensions in a record's attribute."""
+    try:
+        listed = (Dimension(*fields) for fields in json.loads(text))
+        return tuple(dimension._replace(values=tuple(dimension.values)) for dimension in listed)
+    except (TypeError, ValueError) as e:
+        raise DataError(f"The dimensions of a record are malformed: {e!r}.") from e

@@ -31,16 +31,18 @@ RANK_TABLE = "/rankTable"
 PATCHES = "particlePatches"
 SNAPSHOT = "/data/snapshot"
 UNIT_LABEL = "billowUnit"  # attribute of a record whose unit is known only as text
+DIMENSIONS = "billowDimensions"  # attribute of a record: each `Dimension` of its file, as JSON
 JSON_SUFFIX = "_json"  # marks the JSON copy of a string list, since SST loses such lists
 AXES = ("x", "y", "z")
 # Axis names of PIConGPU's radiation meshes, which are not on the grid. If the first axis is
 # RANK, each box has its own row; otherwise all boxes share the mesh.
 RANK, DIRECTION, FREQUENCY = "rank", "detector direction index", "detector frequency index"
+DETECTOR_DIRECTION, DETECTOR_FREQUENCY = "DetectorDirection", "DetectorFrequency"
 OFF_GRID = {
     "Amplitude": (DIRECTION, FREQUENCY, "None"),
     "Amplitude_distributed": (RANK, DIRECTION, FREQUENCY),
-    "DetectorDirection": (DIRECTION, "None", "None"),
-    "DetectorFrequency": ("None", FREQUENCY, "None"),
+    DETECTOR_DIRECTION: (DIRECTION, "None", "None"),
+    DETECTOR_FREQUENCY: ("None", FREQUENCY, "None"),
 }
 ID_PROVIDER = "picongpu_idProvider"  # PIConGPU's counters of particle ids, a row per rank
 

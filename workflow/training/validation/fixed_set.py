@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import heapq
 import logging
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +14,17 @@ import numpy as np
 from workflow import stored
 from workflow.config.loader import Config
 from workflow.context_arrays import without_context
-from workflow.errors import BillowError, ConfigError, DataError
+from workflow.contract import DataContract, differences
+from workflow.errors import BillowError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.contracts import ContractCheck, takes_other_parameters
 from workflow.ingest.offline import find_recordings
+from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.unseen_data import is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
-from workflow.transform_abilities import NamesParameters, supports
-from workflow.types import Dropped, Frame, Member, Sample
-from workflow.windows import NO_WINDOW, TimeWindows
+from workflow.types import Member, Sample
+from workflow.windows import Instant, ModelStep
 
 log = logging.getLogger(__name__)
 
@@ -41,15 +41,6 @@ def check_paths(config: Config) -> None:
             raise ConfigError(f"{KEY}: {e}") from e
 
 
-@dataclass(frozen=True)
-class _Series:
-    """What a series of fields must share with the training data."""
-
-    path: Path
-    frame: Frame  # one of its frames, without arrays
-    windows: TimeWindows
-
-
 class FixedSet:
     """Reads `validation.data` through a run's transforms, and keeps `validation.max_samples`.
 
@@ -60,18 +51,23 @@ class FixedSet:
     def __init__(self, config: Config, chain: Sequence[Transform]) -> None:
         self._config = config
         self._chain = chain
-        self._unchecked: list[_Series] = []
+        self._read_all(None)
+
+    def _read_all(self, contract: DataContract | None) -> None:
+        self._contracts: list[tuple[DataContract, ContractCheck]] = []  # of each series
         self._simulations: dict[tuple[str, int], int] = {}  # by stream and member
         self._count = 0
-        limit = config.validation.max_samples
+        limit = self._config.validation.max_samples
         rng = np.random.default_rng(0)  # so that runs with different seeds can be compared
         try:
-            kept = heapq.nsmallest(limit, enumerate(self._read()), key=lambda _: rng.random())
+            kept = heapq.nsmallest(
+                limit, enumerate(self._read(contract)), key=lambda _: rng.random()
+            )
         except BillowError as e:
-            raise ConfigError(f"{KEY}: {e}") from e
+            raise ConfigError(f"{KEY}: {str(e).removeprefix(f'{KEY}: ')}") from e
         self._samples = [sample for _, sample in sorted(kept, key=lambda entry: entry[0])]
         self._check_shapes()
-        if self._count > limit:
+        if self._count > limit and contract is None:
             log.warning(
                 "%s has %d samples, of which a random %d are used. To use all, raise "
                 "validation.max_samples.",
@@ -86,71 +82,50 @@ class FixedSet:
             samples.append(_in_store(sample, executor) if store else sample)
         return samples
 
-    def compare_with(self, training: TimeWindows, *, has_ended: bool) -> None:
-        """Raise ConfigError, once the training data is known, if this is other physics."""
-        knows_step = training.step.confirmed or has_ended or not training.history
-        if not (training.description.components and knows_step):
-            return
-        while self._unchecked:
-            series = self._unchecked.pop(0)
-            conflict = self._conflict(series, training)
-            if conflict:
-                raise ConfigError(
-                    f"{KEY}: {series.path}: {conflict}. Use data like the training's."
-                )
-            for _, difference in training.description.differences(series.frame):
-                log.warning("%s: %s: %s", KEY, series.path, difference)
+    def conform(self, training: DataContract, step: ModelStep | None) -> bool:
+        """Read the data again for the training's contract if it does not fit, and say so.
 
-    def _conflict(self, series: _Series, training: TimeWindows) -> str:
-        period = series.windows.period
-        if period and training.period and not training.step.same(period, training.period):
-            return f"its outputs are {period} apart, but those of the training {training.period}"
-        own = series.windows.description.parameters
-        trained = training.description.parameters
-        for stage in self._chain:
-            if supports(stage, NamesParameters) and stage.with_names(own) != stage.with_names(
-                trained
-            ):
-                return f"it has the parameters {own}, but the model takes {trained}"
-        return training.description.conflict(series.frame)
+        Args:
+            training: What is known of the training data so far.
+            step: That of its time windows, if it is final.
 
-    def _read(self) -> Iterator[Sample]:
+        Raises:
+            ConfigError: Its order was not the only difference.
+        """
+        training = replace(training, step=step.known if step else None)
+        if all(self._fits(training, step, own, check) for own, check in self._contracts):
+            return False
+        self._read_all(training)
+        return True
+
+    def _fits(
+        self,
+        training: DataContract,
+        step: ModelStep | None,
+        own: DataContract,
+        check: ContractCheck,
+    ) -> bool:
+        if step and step.known and own.step and not step.same(Instant(*own.step), step.known):
+            return False
+        if takes_other_parameters(self._chain, own.parameters, training.parameters):
+            return False
+        found = differences(training, own)
+        may_be_rolled = any(difference.topic == "region" for difference in found)
+        return not may_be_rolled and not check.judge(found)
+
+    def _read(self, contract: DataContract | None) -> Iterator[Sample]:
         paths = [Path(path) for path in self._config.validation.data]
-        if Path(self._config.source.contact or "") in paths:
+        if Path(self._config.source.contact or "") in paths and contract is None:
             log.warning("%s names the training data.", KEY)
-        for path, frames in read_simulations(paths, self._chain, self._config, STREAM):
-            yield from self._transform(path, frames)
-
-    def _transform(self, path: Path, frames: Iterator[Frame | Dropped]) -> Iterator[Sample]:
-        chain = copy.deepcopy(self._chain)  # so that no time window joins two series
-        windows = chains.time_windows(chain)
-        if windows is not None:
-            windows.held_out = True
-        before = self._count
-        dropped = Counter[str]()
-        for frame in frames:
-            made = frame if isinstance(frame, Dropped) else chains.run(chain, frame, seed=0)
-            if isinstance(made, Dropped):
-                dropped[made.reason] += 1
-                continue
-            if self._count == before and windows is not None and isinstance(frame, Frame):
-                self._unchecked.append(_Series(path, self._described(frame), windows))
-            self._count += 1
-            yield replace(made, member=self._member(made))
-        if self._count == before:
-            needed = ", ".join(chains.required_records(chain))
-            why = "".join(f" Most were dropped: {reason}." for reason, _ in dropped.most_common(1))
-            raise DataError(f"{path}: no box produced a sample. The run needs {needed}.{why}")
-        for reason, boxes in dropped.most_common(3):
-            if not reason.startswith(NO_WINDOW):
-                log.warning("%s: %s: %d boxes dropped: %s", KEY, path, boxes, reason)
-
-    def _described(self, frame: Frame) -> Frame:
-        """Return a frame with the summaries of its fields, as a time window receives it."""
-        chain = copy.deepcopy(self._chain)
-        prepare = chains.stacked if chains.stacks_first(chain) else chains.prepare
-        prepared = prepare(chain, frame, seed=0)
-        return replace(prepared if isinstance(prepared, Frame) else frame, arrays={})
+        for series in read_simulations(paths, self._chain, self._config, STREAM, contract=contract):
+            where = f"{KEY}: {series.path}"
+            pipeline = Pipeline(self._chain, seed=0, contract=contract, where=where)
+            if pipeline.windows is not None:
+                pipeline.windows.held_out = True
+            for sample in series.samples(pipeline):
+                self._count += 1
+                yield replace(sample, member=self._member(sample))
+            self._contracts.append((pipeline.contract, ContractCheck((), where=f"{where}: ")))
 
     def _member(self, sample: Sample) -> Member | None:
         """Number the members of all series consecutively."""

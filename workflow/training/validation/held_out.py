@@ -340,7 +340,8 @@ def _sample_metadata(sample: Sample) -> list[Any]:
     """Return a sample's fields, except its arrays, as JSON-compatible values."""
     box = sample.box
     where = [box.index, box.offset, box.extent, box.host, box.particles]
-    member = [sample.member.index, sample.member.step] if sample.member else []
+    of = sample.member
+    member = [of.index, of.step, of.iteration] if of else []
     return [sample.stream, sample.iteration, sample.time_s, where, *member]
 
 
@@ -358,7 +359,8 @@ def _placed(sample: Sample, place: Sequence[Any]) -> Sample:
 
 def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:
     stream, iteration, time_s, (index, offset, extent, host, particles), *of = about
-    member = Member(index=of[0], step=of[1], held_out=True) if of else None
+    known = dict(zip(("index", "step", "iteration"), of, strict=False))  # the last since format 9
+    member = Member(**known, held_out=True) if of else None
     box = Box(
         index=index, offset=tuple(offset), extent=tuple(extent), host=host, particles=particles
     )

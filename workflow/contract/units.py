@@ -1,4 +1,4 @@
-"""Interpret the units that files give as text, with Pint."""
+"""Units as text. Pint interprets those that files give."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from functools import cache, lru_cache
 from typing import Any
 
+BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
 SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"(?i)\bdeg(?:rees?)?[ _.]*c(?:elsius)?\b|\bcelsius\b": "degC",
     r"(?i)\bdeg(?:rees?)?[ _.]*k(?:elvin)?\b|\bkelvin\b": "K",
@@ -17,6 +18,12 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
 MAX_LENGTH = 80  # of a text that may be a unit
 # Pint evaluates its input, so a file's "9**9**9" would never end. Units have small, plain powers.
 LARGE_POWER = re.compile(r"(\^|\*\*)(?!\s*\(?[-+]?\d\d?(\.\d+|/\d)?\)?(?!\d|[\s)]*(\^|\*\*)))")
+
+
+def unit_text(dimension: tuple[float, ...]) -> str:
+    """Return powers of the SI base units as text, such as "m s^-1"."""
+    powers = zip(BASE_UNITS, dimension, strict=False)
+    return " ".join(unit if n == 1 else f"{unit}^{n:g}" for unit, n in powers if n)
 
 
 @lru_cache(maxsize=1024)

@@ -1,0 +1,157 @@
+"""A small input and its output, by which a loaded model shows that it is the trained one.
+
+Both are computed on the CPU, on a copy of the network. A large field is cut to a corner, and a
+large array is rebuilt from a few of its values, so that the check takes a few kilobytes.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from learners.networks import build_network, infer, loss_terms, model_tensors, on_cpu
+from learners.state.snapshots import copy_network, with_weights
+from learners.supervised import Supervised
+from workflow import ragged
+from workflow.context_arrays import without_context
+from workflow.errors import CheckpointError
+from workflow.model_abilities import Predicts, supports
+from workflow.protocols import SELF_CHECK
+from workflow.state import plugin_code
+from workflow.streams.global_state import GlobalState
+from workflow.types import Array
+from workflow.utils.tracebacks import describe_error
+
+log = logging.getLogger(__name__)
+
+VERSION = 1
+KEPT_VALUES = 251  # of an array; a prime, so that the repetition follows no axis
+LARGE_VALUES, CORNER = 2**15, 32  # a larger field is cut to so many cells along each axis
+MAX_VALUES = 2**24  # of an input that cannot be cut
+TOLERANCE, HALF_TOLERANCE = 1e-4, 3e-2  # of the output's RMS, in float32 and with autocast
+
+Encoded = dict[str, dict[str, Any]]  # "shape", "dtype" and base64 "values" of each array
+
+
+class _NetworkReturned(BaseException):
+    """Ends a computation at the network's first output. No handler of a model's catches it."""
+
+
+def condense(batch: Mapping[str, Array]) -> list[Encoded]:
+    """Return the inputs to try for a normalised batch, the smallest first."""
+    if ragged.is_ragged(batch):
+        return [_encoded(ragged.join(ragged.split(batch)[:1]))]
+    first = {name: array[:1] for name, array in batch.items()}
+    grids = [a.shape[2:] for a in without_context(first).values() if a.size > LARGE_VALUES]
+    grid = min(grids, key=len, default=())
+    if len(grid) < 2:  # the nodes of a mesh cannot be cut
+        return [_encoded(first)]
+    corner: Any = (..., *[slice(CORNER)] * len(grid))
+    cut = {name: a[corner] if a.shape[-len(grid) :] == grid else a for name, a in first.items()}
+    return [_encoded(cut), _encoded(first)]
+
+
+def record(model: Any, network: nn.Module, inputs: list[Encoded]) -> dict[str, Any]:
+    """Return the entry of a checkpoint for a network, or {} if no input can be used."""
+    for given in inputs:
+        try:
+            outputs = _outputs(model, network, given)
+        except Exception as e:  # such as a network for one grid, or with kernels only for GPUs
+            log.info("The model cannot check itself on an input: %s", describe_error(e))
+        else:
+            return {SELF_CHECK: {"version": VERSION, "input": given, "output": _encoded(outputs)}}
+    return {}
+
+
+def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: object) -> None:
+    """Warn if a loaded network does not give the output in a checkpoint's or export's metadata."""
+    check = facts.get(SELF_CHECK)
+    if not isinstance(check, Mapping) or check.get("version") != VERSION:
+        return
+
+    def distance(known: Encoded | None = None) -> float:
+        outputs = (_outputs(model, network, check["input"]) for _ in range(2))
+        return _distance(known or _encoded(next(outputs)), _encoded(next(outputs)))
+
+    tolerance = HALF_TOLERANCE if getattr(model, "autocast", None) else TOLERANCE
+    try:
+        off = distance(check["output"])
+        if off <= tolerance or distance() > tolerance:  # then its draws cannot be seeded
+            return
+        what = f"gives another output than in its training, by {100 * off:.3g} %"
+    except Exception as e:  # the user's code can raise anything
+        what = f"fails on an input that it took in its training ({describe_error(e)})"
+    changed = ", ".join(map(str, plugin_code.changed_files(facts)))
+    cause = (
+        f"{changed} has changed; the run folder has the earlier code in {plugin_code.FOLDER}/."
+        if changed
+        else "Its constructor may draw constants that no seed fixes, which belong in buffers, or "
+        "a library has changed."
+    )
+    log.warning("%s: the model %s, so its results are wrong. %s", where, what, cause)
+
+
+def verify_weights(
+    model: Any, state: Mapping[str, Array], facts: Mapping[str, Any], where: object
+) -> None:
+    """Build a model on the CPU and `verify` it. Whoever loads unsuitable weights reports them."""
+    if SELF_CHECK in facts:
+        model = on_cpu(model)
+        with suppress(CheckpointError):
+            verify(model, with_weights(build_network(model, facts["seed"]), state), facts, where)
+
+
+def _outputs(model: Any, network: nn.Module, given: Encoded) -> dict[str, Array]:
+    """Return a network's own first output and any predictions, or else the loss terms."""
+    if sum(math.prod(array["shape"]) for array in given.values()) > MAX_VALUES:
+        raise ValueError("it is too large")
+    model, network = on_cpu(model), copy_network(network).cpu().eval()
+    arrays = {name: np.resize(_values(array), array["shape"]) for name, array in given.items()}
+    tensors = model_tensors(model, arrays, where="self-check", device=torch.device("cpu"), step=0)
+    outputs: dict[str, Any] = {}
+
+    def keep(module: nn.Module, inputs: object, output: object) -> None:
+        if isinstance(output, Tensor):
+            outputs["network"] = output
+            raise _NetworkReturned
+
+    with GlobalState(0).active():
+        with network.register_forward_hook(keep), suppress(_NetworkReturned):
+            outputs |= infer(lambda: loss_terms(model, network, tensors))
+        if supports(model, Predicts) and not isinstance(model, Supervised):
+            with suppress(Exception):  # it need not take the arrays of several steps
+                outputs |= infer(lambda: model.predict(network, tensors))
+    return {name: output.detach().float().numpy() for name, output in outputs.items()}
+
+
+def _encoded(arrays: Mapping[str, Array]) -> Encoded:
+    encoded = {}
+    for name, array in arrays.items():
+        places = np.linspace(0, array.size - 1, min(array.size, KEPT_VALUES)).round().astype(int)
+        values = base64.b64encode(array.flat[places].tobytes()).decode()
+        encoded[name] = {"shape": [*array.shape], "dtype": array.dtype.str, "values": values}
+    return encoded
+
+
+def _values(array: Mapping[str, Any]) -> Array:
+    return np.frombuffer(base64.b64decode(array["values"]), array["dtype"])
+
+
+def _distance(known: Encoded, found: Encoded) -> float:
+    """Return the largest RMS difference of an output, relative to its size."""
+    largest = 0.0
+    for name in known.keys() & found.keys() or known:
+        if name not in found or known[name]["shape"] != found[name]["shape"]:
+            return math.inf
+        old, new = (np.nan_to_num(_values(each[name])).astype(float) for each in (known, found))
+        size = max(np.linalg.norm(old), np.linalg.norm(new))
+        largest = max(largest, float(np.linalg.norm(new - old) / size) if size else 0.0)
+    return largest

@@ -1,0 +1,172 @@
+"""A model notices changed code and sources, and `init_from` keeps its function."""
+
+import importlib
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import billow
+from tests.integration.contract.kit import NEXT, SEEN, SPY, command, config, run, waves, write
+from workflow.cli.app import main
+from workflow.state.checkpoint import FACTS, list_checkpoints
+
+MINE = """
+import random
+import numpy as np
+import torch
+from checked_parts import Activation
+
+GAIN = 2
+
+def simulate(seed):
+    u = np.random.default_rng(seed).normal(size=(200, 200))
+    for step in range(12):
+        yield {"u": np.roll(u, step, axis=1)}
+
+def amplify(arrays):
+    return {"u": GAIN * arrays["u"]}
+
+class Network(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.activation = torch.nn.Conv2d(1, 1, 3, padding=1), Activation()
+        self.constant = np.random.rand() + random.random() + torch.rand(())
+
+    def forward(self, u):
+        return self.constant * self.activation(self.layer(u))
+"""
+NETWORK = {"use": "checked:Network"}
+AMPLIFY = {"use": "checked:amplify", "records": ["u"], "outputs": []}
+
+
+@pytest.fixture
+def edit(tmp_path, monkeypatch):
+    """Return a function that changes the user's code, as a new process would find it."""
+
+    def replace(old="", new=""):
+        for file in tmp_path.glob("checked*.py"):
+            file.write_text(file.read_text().replace(old, new))
+            sys.modules.pop(file.stem, None)
+        importlib.invalidate_caches()
+
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("checked.py").write_text(MINE)
+    Path("checked_parts.py").write_text("from torch.nn import SiLU as Activation\n")
+    yield replace
+    replace()
+
+
+def train(*overrides, out="run", **model):
+    source = {"producer": {"use": "checked:simulate"}}
+    settings = config(source, AMPLIFY, NEXT, network=NETWORK, predict_change=True, **model)
+    return run(settings, "limits.max_steps=3", *overrides, out=out)
+
+
+def exported(folder):
+    assert main(["export", folder, "--out", f"{folder}.safetensors"]) == 0
+    return billow.load_model(f"{folder}.safetensors", trust="checked")
+
+
+def warnings_of_each_use(caplog):
+    """Load the run's model in every way, and return what each has logged."""
+    uses = {
+        "load_model": lambda: billow.load_model("run.safetensors", trust="checked"),
+        "evaluate": lambda: command("evaluate", "run"),
+        "evaluate export": lambda: command("evaluate", "run.safetensors", *trusted),
+        "export": lambda: command("export", "run"),
+        "infer": lambda: command("infer", "run", "--on", "on.bp5"),
+        "resume": lambda: billow.resume("run", "limits.max_steps=4", out="resumed", inline=True),
+        "init_from": lambda: train("seed=5", out="tuned", init_from="run"),
+    }
+    trusted = "--trust", "checked", "--on", write("on.bp5", waves(1, shape=(200, 200)))
+    logged = {}
+    for name, use in uses.items():
+        caplog.clear()
+        assert use() != 2
+        logged[name] = [record.getMessage() for record in caplog.records]
+    return logged
+
+
+def test_a_changed_network_is_named_once_wherever_the_model_is_loaded(edit, caplog):
+    train()
+    exported("run")
+    edit("SiLU", "Tanh")
+    for name, messages in warnings_of_each_use(caplog).items():
+        (message,) = messages
+        assert "another output" in message, name
+        assert "checked_parts.py has changed" in message
+    assert "SiLU" in Path("run/code/checked_parts.py.txt").read_text()
+    assert (list_checkpoints(Path("run"))[0] / FACTS).stat().st_size < 20_000
+
+
+def test_other_changes_and_seeded_constants_cause_no_warning(edit, caplog):
+    train("learners.ema=0.5")
+    exported("run")
+    edit("range(12):", "range(13):  # longer")
+    assert not any(warnings_of_each_use(caplog).values())
+
+
+def test_a_changed_transform_is_named(edit, caplog):
+    train()
+    exported("run")
+    edit("GAIN = 2", "GAIN = 3")
+    logged = warnings_of_each_use(caplog)
+    for name in logged.keys() - {"load_model", "init_from"}:
+        (message,) = logged[name]
+        assert "The code of 'checked:amplify'" in message
+
+
+def test_constants_that_no_seed_fixes_are_noticed(edit, caplog):
+    edit("np.random.rand()", "np.random.default_rng().normal()")
+    train()
+    exported("run")
+    assert "constants that no seed fixes" in caplog.text
+
+
+@pytest.mark.parametrize("source", ["run", "run.safetensors"])
+def test_init_from_keeps_the_predictions_until_the_weights_move(edit, source):
+    train()
+    state = {"input": np.random.default_rng(9).normal(size=(1, 1, 8, 8))}
+    before = exported("run").predict(state)["target"]
+    edit("(size=", "(5, 0.1, size=")
+    frozen = "seed=7", "learners.optimizer.lr=1e-12"
+    train(*frozen, out="kept", init_from=source)
+    billow.resume("kept", "limits.max_steps=5", inline=True)
+    np.testing.assert_allclose(exported("kept").predict(state)["target"], before, atol=1e-5)
+    train(*frozen, out="new", init_from=source, keep_statistics=False)
+    assert np.abs(exported("new").predict(state)["target"] - before).max() > 0.1
+
+
+def test_init_from_refuses_swapped_channels_and_warns_of_others():
+    write("a.bp5", ({"p": 9 * o["u"], "v": o["u"], "w": -o["u"]} for o in waves(1)))
+    network = {"use": "torch.nn:Conv2d", "in_channels": 2, "out_channels": 2, "kernel_size": 1}
+
+    def tuned(records, **model):
+        settings = config({"contact": "a.bp5"}, {**NEXT, "records": [*records]}, network=network, **model)
+        return " ".join(run(settings, out=f"{records}{len(model)}")["warnings"])
+
+    assert not tuned("pv")
+    swapped = r"channels \(v, p\), but the model uses \(p, v\)"
+    with pytest.raises(billow.RunFailed, match=swapped):
+        tuned("vp", init_from="pv0")
+    assert "(v, p), but" in tuned("vp", init_from="pv0", keep_statistics=False)
+    assert "(p, w), but" in tuned("pw", init_from="pv0")
+
+
+def unseeded(seed, ignores_seed):
+    return waves(None if ignores_seed else seed, outputs=30)
+
+
+@pytest.mark.parametrize("ignores_seed", [False, True])
+def test_a_resume_notices_a_generator_that_does_not_repeat(ignores_seed):
+    source = {"producer": {"use": unseeded, "ignores_seed": ignores_seed}}
+    SEEN.clear()
+    run(config(source, NEXT, SPY), "limits.max_steps=3", "transforms.prefetch=2")
+    warnings = billow.resume("run", "limits={}", inline=True).summary["warnings"]
+    assert ["does not repeat" in text for text in warnings] == [True] * ignores_seed
+    for sample in SEEN["run"]:
+        before, after = np.frombuffer(sample, np.float32).reshape(2, 4, 6)
+        np.testing.assert_array_equal(np.roll(before, 1, axis=-1), after)

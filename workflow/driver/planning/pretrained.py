@@ -1,0 +1,114 @@
+"""Make a run with `init_from` a Billow model begin with that model's function."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from workflow import plugins
+from workflow.contract import DataContract, channel_differences, differences
+from workflow.driver.plugin_abilities import KeepsStatistics
+from workflow.errors import ConfigError
+from workflow.ingest.contracts import ContractCheck
+from workflow.model_abilities import ModelAttributes, supports
+from workflow.types import Array
+
+log = logging.getLogger(__name__)
+
+KEY = "learners.model.init_from"
+SOURCES = "learners.replica.pretrained"  # loaded like a plug-in
+ONLY_WEIGHTS = "To take only its weights, set learners.model.keep_statistics=false."
+
+
+@dataclass(frozen=True, kw_only=True)
+class Pretrained:
+    """A model and its normaliser, adapted to `init_from`.
+
+    Attributes:
+        model: The plug-in.
+        normaliser: Frozen, if there are `moments`.
+        moments: The source's statistics, if they are kept.
+        source: The source's `learners.replica.pretrained.pretrained_facts`, if it is Billow's.
+    """
+
+    model: Any
+    normaliser: Any
+    moments: Mapping[str, Array] = dataclasses.field(default_factory=dict)
+    source: Mapping[str, Any] | None = None
+
+
+def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True) -> Pretrained:
+    """Take over the statistics and the constants of a model's `init_from`, if it has one.
+
+    Without `by_default`, only `keep_statistics: true` has an effect, as in earlier releases.
+    """
+    path = ModelAttributes(model).init_from
+    asked = model.keep_statistics if supports(model, KeepsStatistics) else None
+    source = None
+    if path and by_default:
+        source = plugins.load(f"{SOURCES}:pretrained_facts", KEY)(path)
+    if source is not None:
+        model = with_fields(model, network_seed=source["network_seed"])
+    keeps = source is not None and _can_keep(source, normaliser) if asked is None else asked
+    model = with_fields(model, keep_statistics=keeps)
+    if not keeps or (normaliser is None and asked is None):
+        return Pretrained(model=model, normaliser=normaliser, source=source)
+    if not hasattr(normaliser, "freeze_after"):
+        raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
+    return Pretrained(
+        model=model,
+        normaliser=dataclasses.replace(normaliser, freeze_after=normaliser.freeze_after or 1),
+        moments=plugins.load(f"{SOURCES}:pretrained_moments", KEY)(path),
+        source=source,
+    )
+
+
+def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
+    """Return whether the source's statistics mean the same to this normaliser; warn if not."""
+    theirs = dict(source["normaliser"] or {})
+    own = plugins.spec(normaliser) if hasattr(normaliser, "freeze_after") else {}
+    keys = {"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"}
+    other = sorted(
+        key for key in keys if plugins.show(theirs.get(key)) != plugins.show(own.get(key))
+    )
+    if not other and bool(own) == (normaliser is not None):
+        return True
+    log.warning(
+        "%s: its statistics are not kept, because transforms.normaliser differs from its own%s. "
+        "The first predictions will differ from its own.",
+        *(KEY, "".join(f" in '{key}', which was {theirs.get(key)}" for key in other[:1])),
+    )
+    return False
+
+
+def with_fields(model: Any, **values: Any) -> Any:
+    """Set those fields that a model, or the one that it wraps, has."""
+    if not dataclasses.is_dataclass(model) or isinstance(model, type):
+        return model
+    names = {field.name for field in dataclasses.fields(model) if field.init}
+    changes = {name: value for name, value in values.items() if name in names}
+    if "model" in names:
+        changes["model"] = with_fields(vars(model)["model"], **values)
+    return dataclasses.replace(model, **changes) if changes else model
+
+
+class PretrainedCheck:
+    """Compares a run's data with that of `init_from`. Only kept statistics rule any data out."""
+
+    def __init__(self, source: Mapping[str, Any], *, keeps_statistics: bool) -> None:
+        self._source = DataContract.from_stored(source)
+        self._keeps_statistics = keeps_statistics
+        self._check = ContractCheck((), where=f"{KEY}: ")
+
+    def compare(self, own: DataContract) -> None:
+        """Warn of each difference once, or raise ConfigError."""
+        found = [*channel_differences(self._source, own), *differences(self._source, own)]
+        if self._keeps_statistics:
+            found = [d._replace(doubt=d.doubt and f"{d.doubt} {ONLY_WEIGHTS}") for d in found]
+        else:
+            found = [d._replace(doubt=d.doubt or "Its weights may be of no use.") for d in found]
+        if refusal := self._check.judge(found):
+            raise ConfigError(f"{KEY}: {refusal}. {ONLY_WEIGHTS}")

@@ -1,0 +1,196 @@
+"""Describe the frames that a chain reads, and hold them to a model's contract."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from workflow import transform_abilities as abilities
+from workflow.contract import ArrayMeaning, DataContract, Difference, Quantity, differences
+from workflow.contract.comparison import is_same_direction
+from workflow.contract.units import unit_text
+from workflow.ingest.chain.description import is_available
+from workflow.protocols import Transform
+from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
+from workflow.transform_abilities import (
+    ConvertsUnits,
+    DescribesArrays,
+    HasDetector,
+    NamesParameters,
+    supports,
+)
+from workflow.types import Dimension, Domain, Frame, Unit
+
+log = logging.getLogger(__name__)
+
+DIRECTIONS = [f"{DETECTOR_DIRECTION}/{axis}" for axis in AXES]
+FREQUENCIES = f"{DETECTOR_FREQUENCY}/omega"
+
+
+class FrameDescriber:
+    """Describes frames as they were read. Those that are alike get the same object."""
+
+    def __init__(self, chain: Sequence[Transform]) -> None:
+        self._chain = chain
+        self._converted: dict[str, bool] = {}  # whether the model sees SI units, by record
+        for stage in chain:
+            units = stage.converts_units if supports(stage, ConvertsUnits) else "never"
+            if stage.makes() and units != "normalises":
+                self._converted |= dict.fromkeys(stage.needs(), units == "to SI")
+        self._latest: tuple[Any, DataContract] = None, DataContract()
+
+    def describe(self, frame: Frame) -> DataContract:
+        """Return what a frame shows of its source."""
+        detectors = [
+            frame.arrays[p].tobytes() for p in (*DIRECTIONS, FREQUENCIES) if p in frame.arrays
+        ]
+        shape = [*frame.arrays], frame.units, frame.dimensions, frame.box.domain
+        facts = shape, [*frame.parameters], frame.interval, detectors
+        if facts != self._latest[0]:
+            self._latest = facts, with_arrays(self._describe(frame), self._chain)
+        return self._latest[1]
+
+    def _describe(self, frame: Frame) -> DataContract:
+        components, dimensions = {}, {}
+        for path, array in frame.arrays.items():
+            record = path if path in self._converted else path.rpartition("/")[0]
+            if record not in self._converted:
+                continue
+            unit = frame.units.get(path, Unit(si=1.0))
+            scale = None if self._converted[record] else unit.si
+            mesh, channels = path.partition("/")[0], 0
+            if mesh not in frame.particles and mesh not in OFF_GRID:
+                dimensions[mesh] = frame.dimensions.get(mesh) or _dimensions_of(frame.box.domain)
+                if scale is None and frame.box.extent:
+                    modes = math.prod(array.shape[: -len(frame.box.extent)])
+                    channels = modes * (1 + np.iscomplexobj(array))
+            components[path] = Quantity(unit.label or unit_text(unit.dimension), scale, channels)
+        omega = np.ravel(frame.arrays.get(FREQUENCIES, ())).astype(np.float64)
+        return DataContract(
+            components=components,
+            dimensions=dimensions,
+            directions=_directions_of(frame),
+            frequencies=tuple((omega * frame.units.get(FREQUENCIES, Unit(si=1.0)).si).tolist()),
+            interval=frame.interval,
+            parameters=tuple(sorted(frame.parameters)),
+        )
+
+
+def _dimensions_of(domain: Domain | None) -> tuple[Dimension, ...]:
+    if domain is None:
+        return ()
+    unknown = [None] * len(domain.axes)
+    axes = zip(
+        domain.axes,
+        domain.shape,
+        domain.origin_m or unknown,
+        domain.spacing_m or unknown,
+        strict=True,
+    )
+    return tuple(Dimension(axis, "", int(size), origin, cell) for axis, size, origin, cell in axes)
+
+
+def _directions_of(frame: Frame) -> tuple[tuple[float, ...], ...]:
+    components = (np.ravel(frame.arrays.get(path, ())).tolist() for path in DIRECTIONS)
+    return tuple(zip(*components, strict=False))
+
+
+def with_arrays(source: DataContract, chain: Sequence[Transform]) -> DataContract:
+    """Add the meaning of the arrays that a chain makes from a source."""
+    arrays: dict[str, ArrayMeaning] = {}
+    contract = replace(source, arrays=arrays)
+    for stage in chain:
+        if supports(stage, DescribesArrays):
+            arrays |= stage.describe_arrays(contract)
+            continue
+        channels = contract.channels([*stage.needs(), *abilities.taken_arrays(stage)])
+        directions = source.directions[stage.detector :] if supports(stage, HasDetector) else ()
+        arrays |= dict.fromkeys(stage.makes(), ArrayMeaning(channels, *directions[:1]))
+    return contract
+
+
+def with_known_detectors(frame: Frame, chain: Sequence[Transform], model: DataContract) -> Frame:
+    """Put a frame's detectors into the model's order, as far as it has them."""
+    found = _directions_of(frame) if model.directions else ()
+    order = [
+        next((i for i, own in enumerate(found) if is_same_direction(own, known)), 0)
+        for known in model.directions
+    ]
+    if not found or order == [*range(len(order))]:
+        return frame
+    records = {r for stage in chain if supports(stage, HasDetector) for r in stage.needs()}
+    arrays = dict(frame.arrays)
+    for path, array in frame.arrays.items():
+        if path in DIRECTIONS or (is_available(path, records) and array.ndim > 1):
+            by_rank = array.ndim == 3 and array.shape[2] > 1
+            arrays[path] = array.take(order, axis=int(by_rank))
+    return replace(frame, arrays=arrays)
+
+
+class ContractCheck:
+    """Compares each description of a source with the contract, and warns once of each doubt.
+
+    Args:
+        chain: The transforms, in order.
+        contract: That of a trained model. What it lacks is taken from the first data that has it.
+        where: Starts each warning.
+
+    Attributes:
+        contract: The contract so far. It is another object after each change.
+    """
+
+    def __init__(
+        self, chain: Sequence[Transform], contract: DataContract | None = None, where: str = ""
+    ) -> None:
+        self._chain = chain
+        self._where = where
+        self._infers_interval = not (contract and contract.interval)
+        self.contract = contract or DataContract()
+        self._accepted: DataContract | None = None  # the latest
+        self._warned: set[str] = set()
+
+    def refusal(self, data: DataContract, *, first: bool) -> str:
+        """Return why data does not fit, or "". The `first` output of a simulation has not moved."""
+        if data == self._accepted:
+            return ""
+        found = differences(self.contract, data, moved=not first)
+        if self._infers_interval:
+            found = [difference for difference in found if difference.topic != "interval"]
+        if refusal := self.judge([*found, *self._parameters(data)]):
+            return refusal
+        self._accepted = data
+        merged = with_arrays(self.contract.including(data), self._chain)
+        if merged != self.contract:
+            self.contract = merged
+        return ""
+
+    def judge(self, found: Sequence[Difference]) -> str:
+        """Return the first difference that rules data out. Without one, warn and return ""."""
+        refusal = next((difference.text for difference in found if not difference.doubt), "")
+        for topic, text, doubt in () if refusal else found:
+            if topic not in self._warned:
+                self._warned.add(topic)
+                log.warning("%s%s. %s", self._where, text, doubt)
+        return refusal
+
+    def _parameters(self, data: DataContract) -> Iterable[Difference]:
+        """An output may omit parameters, but must not have others in their place."""
+        known, found = self.contract.parameters, data.parameters
+        is_other = {*known} - {*found} and {*found} - {*known}
+        if is_other and takes_other_parameters(self._chain, known, found):
+            yield Difference(
+                "", f"It has the parameters {[*found]}, but the model takes {[*known]}"
+            )
+
+
+def takes_other_parameters(
+    chain: Sequence[Transform], first: Sequence[str], second: Sequence[str]
+) -> bool:
+    """Return whether a chain makes other arrays from two lists of a source's parameters."""
+    stages = (stage for stage in chain if supports(stage, NamesParameters))
+    return any(stage.with_names(first) != stage.with_names(second) for stage in stages)

@@ -1,0 +1,128 @@
+"""Record the user's plug-in files, and tell later which of them have changed."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import logging
+import re
+import shutil
+import sys
+import sysconfig
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from workflow.plugins import SHIPPED
+
+log = logging.getLogger(__name__)
+
+KEY = "code"  # of checkpoint.json and of an export's header
+FOLDER = "code"  # in a run folder
+OWN = {*SHIPPED, "billow", "benchmarks"}
+REFERENCE = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_][\w.]*")
+IMPORT = re.compile(
+    r"^\s*(?:from\s+(\.*)([\w.]*)\s+)?import\s+\(?([\w.,\s]+?)\)?\s*(?:#.*)?$", re.M
+)
+LIBRARIES = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
+
+
+def references(value: Any) -> Iterator[str]:
+    """Yield each "package.module:Name" in nested JSON values."""
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from references(item)
+    elif isinstance(value, str) and REFERENCE.fullmatch(value):
+        yield value
+
+
+def user_files(specs: Any) -> dict[str, Path]:
+    """Return the files, by module, of the user's loaded plug-ins and of what they import."""
+    waiting = [use.partition(":")[0] for use in references(specs)]
+    found: dict[str, Path] = {}
+    while waiting:
+        name = waiting.pop()
+        if name in found or (file := _file_of(name)) is None:
+            continue
+        found[name] = file
+        for dots, origin, names in IMPORT.findall(file.read_text(errors="replace")):
+            package = (sys.modules[name].__package__ or "").rsplit(".", len(dots) - 1)[0]
+            base = ".".join(filter(None, [package if dots else "", origin]))
+            waiting += [base, *(f"{base}.{n}".lstrip(".") for n in re.findall(r"[\w.]+", names))]
+    return found
+
+
+def _file_of(module: str) -> Path | None:
+    """Return the source of a loaded module, unless it is installed or Billow's."""
+    name = getattr(sys.modules.get(module), "__file__", None) or ""
+    file = Path(name)
+    is_installed = name.startswith(LIBRARIES) or {"site-packages", "dist-packages"} & {*file.parts}
+    is_users = module.partition(".")[0] not in OWN and not is_installed
+    return file if is_users and file.suffix == ".py" and file.is_file() else None
+
+
+def describe_code(model: Any, transforms: Any) -> dict[str, dict[str, str]]:
+    """Return digests of the "files" behind the specs, and of the code of each of "transforms"."""
+    files = user_files([model, transforms])
+    own = (use for use in references(transforms) if use.partition(":")[0] in files)
+    return {
+        "files": {module: _digest(file.read_bytes()) for module, file in files.items()},
+        "transforms": {use: _definition_digest(use) for use in own},
+    }
+
+
+def copy_code(specs: Any, run: Path) -> None:
+    """Copy the user's files into a run folder, for reference. Changed ones get their digest."""
+    for module, file in user_files(specs).items():
+        with suppress(OSError):  # the run does not need them
+            (run / FOLDER).mkdir(exist_ok=True)
+            copy = run / FOLDER / f"{module}.py.txt"
+            if copy.exists() and copy.read_bytes() != file.read_bytes():
+                copy = copy.with_name(f"{module}.{_digest(file.read_bytes())}.py.txt")
+            shutil.copyfile(file, copy)
+
+
+def changed_files(facts: Mapping[str, Any]) -> list[Path]:
+    """Return the loaded files that differ from those of a checkpoint or an export."""
+    known = facts.get(KEY, {}).get("files", {})
+    files = ((_file_of(module), digest) for module, digest in known.items())
+    return [file for file, digest in files if file and _digest(file.read_bytes()) != digest]
+
+
+def warn_of_changed_transforms(facts: Mapping[str, Any]) -> None:
+    """Warn of each loaded transform or normaliser whose definition has changed."""
+    changed = changed_files(facts)
+    for use, digest in facts.get(KEY, {}).get("transforms", {}).items():
+        file = _file_of(use.partition(":")[0])
+        if file in changed and _definition_digest(use) != digest:
+            log.warning(
+                "The code of '%s' in %s has changed since the training, so the model may get "
+                "other inputs. The run folder has the earlier code in %s/.",
+                *(use, file, FOLDER),
+            )
+
+
+def _definition_digest(use: str) -> str:
+    """Hash the statements of a module that a name depends on, without comments and layout."""
+    module, _, name = use.partition(":")
+    try:
+        statements = ast.parse(Path(str(_file_of(module))).read_bytes()).body
+    except (SyntaxError, ValueError):  # it was edited after its import
+        return ""
+    needed, used = {name}, set[ast.stmt]()
+    while new := {s for s in statements if s not in used and needed & _defined_by(s)}:
+        used |= new
+        needed |= {node.id for s in new for node in ast.walk(s) if isinstance(node, ast.Name)}
+    return _digest("\n".join(ast.unparse(s) for s in statements if s in used).encode())
+
+
+def _defined_by(statement: ast.stmt) -> set[str]:
+    if isinstance(statement, ast.FunctionDef | ast.ClassDef):
+        return {statement.name}
+    names = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
+    return {node.id for node in names if isinstance(node.ctx, ast.Store)}
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
