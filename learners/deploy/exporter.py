@@ -211,7 +211,7 @@ class Exporter:
         if (encoded or "skipped" in about) and (check := about.pop(SELF_CHECK, None)):
             file = _File(self._arrays, about, None, encoded)
             compressed = files.assemble(file.arrays, file.about, cpu=True)
-            about |= record(compressed.model, compressed.network, [check["input"]])
+            about |= record(compressed.model, lambda: compressed.network, [check["input"]])
         return about
 
     def _measure(self, made: Mapping[str, _File]) -> dict[str, dict[str, float]]:

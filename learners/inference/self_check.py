@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -59,11 +59,11 @@ def condense(batch: Mapping[str, Array]) -> list[Encoded]:
     return [_encoded(cut), _encoded(first)]
 
 
-def record(model: Any, network: nn.Module, inputs: list[Encoded]) -> dict[str, Any]:
-    """Return the entry of a checkpoint for a network, or {} if no input can be used."""
+def record(model: Any, make_copy: Callable[[], nn.Module], inputs: list[Encoded]) -> dict[str, Any]:
+    """Return the entry of a checkpoint for copies of a network, or {} if no input can be used."""
     for given in inputs:
         try:
-            outputs = _outputs(model, network, given)
+            outputs = _outputs(model, make_copy(), given)
         except Exception as e:  # such as a network for one grid, or with kernels only for GPUs
             log.info("The model cannot check itself on an input: %s", describe_error(e))
         else:
@@ -78,7 +78,7 @@ def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: obje
         return
 
     def distance(known: Encoded | None = None) -> float:
-        outputs = (_outputs(model, network, check["input"]) for _ in range(2))
+        outputs = (_outputs(model, copy_network(network), check["input"]) for _ in range(2))
         return _distance(known or _encoded(next(outputs)), _encoded(next(outputs)))
 
     tolerance = HALF_TOLERANCE if getattr(model, "autocast", None) else TOLERANCE
@@ -113,7 +113,7 @@ def _outputs(model: Any, network: nn.Module, given: Encoded) -> dict[str, Array]
     """Return a network's own first output and any predictions, or else the loss terms."""
     if sum(math.prod(array["shape"]) for array in given.values()) > MAX_VALUES:
         raise ValueError("it is too large")
-    model, network = on_cpu(model), copy_network(network).cpu().eval()
+    model, network = on_cpu(model), network.cpu().eval()
     arrays = {name: np.resize(_values(array), array["shape"]) for name, array in given.items()}
     tensors = model_tensors(model, arrays, where="self-check", device=torch.device("cpu"), step=0)
     outputs: dict[str, Any] = {}

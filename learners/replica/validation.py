@@ -132,8 +132,8 @@ class ValidatingReplica(ModelReplica):
             return {}
         weights = view_weights(self._network) | (self._average.views() if self._average else {})
         with torch_threads(self._threads):
-            network = with_weights(self._network, inference_weights(weights))
-            return record(self._model, network, self._check_inputs)
+            make_copy = partial(with_weights, self._network, inference_weights(weights))
+            return record(self._model, make_copy, self._check_inputs)
 
     def run_callbacks(
         self, request: CallbackRequest, state: Mapping[str, Array] | None = None

@@ -15,6 +15,11 @@ from workflow.types import Dimension
 TOLERANCE = 1e-3  # relative; files store coordinates in single precision
 TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times only roughly
 SHOWN = 8  # values of a list
+USUAL_AXES = {  # by the name of a dimension
+    **dict.fromkeys(("x", "lon", "longitude"), "x"),
+    **dict.fromkeys(("y", "lat", "latitude"), "y"),
+    "z": "z",
+}
 
 
 class Difference(NamedTuple):
@@ -89,13 +94,24 @@ def _units(path: str, known: Quantity, found: Quantity) -> Iterator[Difference]:
         yield Difference(topic, text, "The transforms receive the values as they are stored.")
 
 
+def _names(
+    record: str, known: Sequence[Dimension], found: Sequence[Dimension]
+) -> Iterator[Difference]:
+    axes = {dimension.name: dimension.axis for dimension in known if dimension.name}
+    names = (_listed(f"{d.axis}: {d.name}" for d in each) for each in (found, known))
+    text = _both(f"'{record}' has the dimensions", *names)
+    if any(axes.get(dimension.name, dimension.axis) != dimension.axis for dimension in found):
+        yield Difference(record, text)
+    grid = [dimension for dimension in found if dimension.size and dimension.name]
+    unclear = [d for d in grid if d.name not in axes and USUAL_AXES.get(d.name.lower()) != d.axis]
+    if axes and len(grid) > 1 and unclear:
+        yield Difference("names", text, "Check the order of the axes.")
+
+
 def _dimensions(
     record: str, known: Sequence[Dimension], found: Sequence[Dimension], moved: bool
 ) -> Iterator[Difference]:
-    axes = {dimension.name: dimension.axis for dimension in known if dimension.name}
-    if any(axes.get(dimension.name, dimension.axis) != dimension.axis for dimension in found):
-        names = (_listed(f"{d.axis}: {d.name}" for d in each) for each in (found, known))
-        yield Difference(record, _both(f"'{record}' has the dimensions", *names))
+    yield from _names(record, known, found)
     labels = [
         [v for d in each if d.axis == "component" for v in d.values] for each in (found, known)
     ]

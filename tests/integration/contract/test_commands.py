@@ -11,7 +11,19 @@ import xarray as xr
 import billow
 from tests.integration.contract import kit
 from tests.integration.contract.kit import (
-    CLIMATE, LAZY, NEXT, PARAMETERS, SEEN, SPY, climate, command, config, run, save, waves, write,
+    CLIMATE,
+    LAZY,
+    NEXT,
+    PARAMETERS,
+    SEEN,
+    SPY,
+    climate,
+    command,
+    config,
+    run,
+    save,
+    waves,
+    write,
 )
 from workflow.cli.app import main
 from workflow.evaluation.checkpoint_samples import held_out_samples
@@ -77,8 +89,21 @@ def other_order():
     return on_climate(shuffled)
 
 
+def other_names():
+    return on_climate(lambda data: shuffled(data).rename(lat="y", lon="x"))
+
+
 @pytest.mark.parametrize(
-    "case", [ensemble, trajectories, secondary_stream, unused_parameter, no_layout, other_order]
+    "case",
+    [
+        ensemble,
+        trajectories,
+        secondary_stream,
+        unused_parameter,
+        no_layout,
+        other_order,
+        other_names,
+    ],
 )
 def test_all_commands_make_the_same_samples(case, caplog):
     settings, on, count = case()
@@ -149,13 +174,18 @@ def test_labels_are_read_from_each_format(file, format, monkeypatch):
     assert SEEN["test"] == SEEN["run"]
 
 
-def test_each_file_of_a_series_is_reordered_or_dropped_also_in_tiles():
+@pytest.mark.parametrize("coordinates", [CLIMATE["coordinates"], {"y": "lat"}])
+def test_each_file_of_a_series_is_reordered_or_dropped_also_in_tiles(coordinates):
     Path("parts").mkdir()
     climate(0).to_netcdf("parts/1.nc")
     shuffled(climate(8)).to_netcdf("parts/2.nc")
     climate(16).assign_coords(level=["a", "b"]).to_netcdf("parts/3.nc")
     climate(hours=16).to_netcdf("whole.nc")
-    source = {"contact": "parts/*.nc", "layout": CLIMATE, "tiles": {"x": 2}}
+    source = {
+        "contact": "parts/*.nc",
+        "layout": CLIMATE | {"coordinates": coordinates},
+        "tiles": {"x": 2},
+    }
     settings = config(source, {**NEXT, "interval_s": 3600}, SPY, network=TWO_LEVELS)
     SEEN.clear()
     summary = run(settings, "validation.data=whole.nc")
@@ -164,11 +194,20 @@ def test_each_file_of_a_series_is_reordered_or_dropped_also_in_tiles():
     assert any("(a, b), but the model uses (low, high)" in text for text in summary["warnings"])
 
 
-def test_another_region_is_scored_with_a_warning(caplog):
-    settings, on, _ = on_climate(lambda data: data.assign_coords(lat=data.lat + 30))
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (
+            lambda data: data.assign_coords(lat=data.lat + 30),
+            "4 coordinates from -15 to 75, but the model uses 4 coordinates from -45 to 45",
+        ),
+        (lambda data: data.rename(lat="a", lon="b"), "x: b, y: a), but the model uses"),
+    ],
+)
+def test_what_may_be_meant_is_scored_with_one_warning(change, words, caplog):
+    settings, on, _ = on_climate(change)
     run(settings)
     assert command("evaluate", "run", "--on", on) == 0
-    words = "4 coordinates from -15 to 75, but the model uses 4 coordinates from -45 to 45"
     assert caplog.text.count(words) == 1
 
 
@@ -183,7 +222,11 @@ def test_a_member_with_other_particle_units_is_dropped_and_own_iterations_are_ke
     source = {"producer": {"use": beam}, "ensemble": members}
     take = {"use": "transforms.subsample:Subsample", "particles": 8}
     settings = config(source, take, {"use": "transforms.columns:Columns", "records": ["q"]})
-    settings["learners"]["model"] = {"use": "learners.mixture:CloudMixture", "points": 8, "features": 1}
+    settings["learners"]["model"] = {
+        "use": "learners.mixture:CloudMixture",
+        "points": 8,
+        "features": 1,
+    }
     summary = run(settings)
     assert (summary["frames_dropped"], summary["ledger_closed"]) == (6, True)
     assert any("'e/q' has the unit m, but the model uses s" in w for w in summary["warnings"])

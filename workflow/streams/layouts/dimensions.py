@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
+from workflow.contract.comparison import USUAL_AXES
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
 from workflow.types import Array, Dimension
 
 Labels = tuple[float | str, ...]
-LONGITUDES = ("lon", "longitude")  # names of coordinates in degrees that repeat after 360
 
 
 def with_known_axes(spec: ArraySpec, info: ArrayInfo, known: Sequence[Dimension]) -> ArraySpec:
     """Return the declaration of an array that has some of the known dimensions in other places."""
     axes = {dimension.name: dimension.axis for dimension in known if dimension.name}
-    named = [axes.get(name) for name in info.dimensions]
+    usual = USUAL_AXES if any(dimension.size for dimension in known) else {}  # 0 in old models
+    named = [axes.get(name) or usual.get(name.lower()) for name in info.dimensions]
     others = list(spec.axes)
     for axis in filter(None, named):
         if axis not in others:
@@ -35,6 +37,11 @@ def with_known_components(spec: ArraySpec, labels: Labels, known: Sequence[Dimen
     if not wanted or len(set(labels)) < len(labels) or not set(wanted) <= set(labels):
         return spec
     return spec.model_copy(update={"components": tuple(map(labels.index, wanted))})
+
+
+def is_longitude(name: str, attributes: Mapping[str, Any]) -> bool:
+    """Return whether a coordinate is in degrees that repeat after 360."""
+    return name.lower() in ("lon", "longitude") or str(attributes.get("units")) == "degrees_east"
 
 
 def longitude_order(values: Array, known: Dimension) -> Array | None:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.layouts.dimensions import LONGITUDES, as_labels, longitude_order
+from workflow.streams.layouts.dimensions import as_labels, is_longitude, longitude_order
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
@@ -67,11 +67,13 @@ class Fields:
         if not self.views:
             return {}
         grid = {axis: self._grid_dimension(axis) for axis in self._axes}
-        origin = np.array([dimension.origin or 0.0 for dimension in grid.values()])
-        spacing = np.array([dimension.spacing or 1.0 for dimension in grid.values()])
+        declared = self._output.layout.coordinates  # otherwise a mesh has unit cells
+        cells = [grid[axis] if axis in declared else Dimension(axis) for axis in self._axes]
+        origin = np.array([dimension.origin or 0.0 for dimension in cells])
+        spacing = np.array([dimension.spacing or 1.0 for dimension in cells])
         named = {}
         for key, view in self.views.items():
-            if view.info.dimensions or self._output.layout.coordinates:
+            if view.info.dimensions or declared:
                 dimensions = self._dimensions(view, grid)
                 self._output.outputs.known.setdefault(key, dimensions)
                 named[f"{key}/{DIMENSIONS}"] = json.dumps(dimensions)
@@ -107,12 +109,13 @@ class Fields:
     def _known_longitudes(self) -> tuple[Dimension | None, Array | None]:
         """Return the known axis x and its stored indices, if this output has another convention."""
         outputs = self._output.outputs
-        name = self._output.layout.coordinates.get("x", "")
+        name = self._vector_of("x")
         known = (d for key in self.views for d in outputs.known.get(key, ()) if d.axis == "x")
         if not name or (first := next(known, None)) is None:
             return None, None
-        in_degrees = outputs.attributes_of(name).get("units") == "degrees_east"
-        values = self._coordinates(name) if in_degrees or name.lower() in LONGITUDES else None
+        values = (
+            self._coordinates(name) if is_longitude(name, outputs.attributes_of(name)) else None
+        )
         same_size = all(shape[-1] == first.size for shape in self.shapes.values())
         return first, longitude_order(values, first) if values is not None and same_size else None
 
@@ -121,17 +124,24 @@ class Fields:
             return None
         return self._output.decoded(name, stored)
 
-    def _is_reversed(self, axis: Any) -> bool:
-        """Return whether to reverse an axis. Warn if it decreases, but the layout keeps it."""
-        layout = self._output.layout
-        declared = layout.coordinates.get(axis)
+    def _vector_of(self, axis: Any) -> str:
+        """Return the declared coordinates of an axis if the data has them, or else the file's."""
+        declared = self._output.layout.coordinates.get(axis, "")
+        if declared and self._output.small(declared) is not None:
+            return declared
         scales = (
             scale
             for view in self.views.values()
             for own, scale in zip(view.spec.axes, view.info.scales, strict=False)
-            if own == axis
+            if own == axis and view.lengths[axis] == self._grid[axis]
         )
-        name = declared or next(scales, "")
+        return next(scales, "")
+
+    def _is_reversed(self, axis: Any) -> bool:
+        """Return whether to reverse an axis. Warn if it decreases, but the layout keeps it."""
+        layout = self._output.layout
+        declared = layout.coordinates.get(axis)
+        name = self._vector_of(axis)
         values = self._coordinates(name)
         if values is None or not decreases(values):
             return False
@@ -148,14 +158,16 @@ class Fields:
         return tuple(start), span[1]
 
     def _grid_dimension(self, axis: Any) -> Dimension:
-        """Describe an axis. Without even coordinates, a mesh has unit cells along it."""
-        name = self._output.layout.coordinates.get(axis, "")
+        """Describe an axis of the grid as it is read."""
+        name = self._vector_of(axis)
         dimension = Dimension(axis, name, self._grid[axis])
         if axis == "x" and self._known_x and self._order_x is not None:
             return self._known_x
         if (values := self._coordinates(name)) is None:
             return dimension
         if values.size not in values.shape or abs(values.size - self._grid[axis]) > 1:
+            if axis not in self._output.layout.coordinates:
+                return dimension
             raise DataError(
                 f"source.layout.coordinates.{axis}: '{name}' has the shape {values.shape}, but the "
                 f"fields have {self._grid[axis]} cells along {axis}. Check the order of their axes."
