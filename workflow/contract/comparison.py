@@ -59,9 +59,15 @@ def channel_differences(model: DataContract, data: DataContract) -> Iterator[Dif
             yield Difference("channels", f"{text}. List them in the model's order")
         elif known != found:
             yield Difference("channels", text, "Check that they are the same quantities.")
-    if model.step and data.step and not _is_same_interval(model.step, data.step):
-        text = _both("The time step is", _shown(data.step), _shown(model.step))
+    old, new = _model_step(model), _model_step(data)
+    if old and new and not _is_same_interval(old, new):
+        text = _both("The time step is", _shown(new), _shown(old))
         yield Difference("step", text, "Its predictions are for the latter.")
+
+
+def _model_step(contract: DataContract) -> Interval | None:
+    stride = contract.stride or 1
+    return (stride * contract.step[0], stride * contract.step[1]) if contract.step else None
 
 
 def _components(model: DataContract, data: DataContract) -> Iterator[Difference]:

@@ -56,7 +56,8 @@ class DataContract:
         directions: Of all the source's detectors.
         frequencies: Of their spectra [rad/s].
         interval: Between outputs: the exposure of a spectrum, or the spacing of a history.
-        step: Between the outputs in a time window.
+        step: Between the outputs that time windows are made from.
+        stride: How many of those intervals the model advances.
         parameters: Names of the simulation's parameters.
         varying: The parameters and given fields that change during a simulation.
         masked: Whether any cell was invalid.
@@ -70,6 +71,7 @@ class DataContract:
     frequencies: tuple[float, ...] = ()
     interval: Interval | None = None
     step: Interval | None = None
+    stride: int = 0
     parameters: tuple[str, ...] = ()
     varying: tuple[str, ...] = ()
     masked: bool = False

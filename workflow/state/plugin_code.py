@@ -6,7 +6,6 @@ import ast
 import hashlib
 import logging
 import re
-import shutil
 import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
@@ -73,14 +72,16 @@ def describe_code(model: Any, transforms: Any) -> dict[str, dict[str, str]]:
 
 
 def copy_code(specs: Any, run: Path) -> None:
-    """Copy the user's files into a run folder, for reference. Changed ones get their digest."""
+    """Copy the user's files into a run folder. A changed one goes into a folder of its own."""
     for module, file in user_files(specs).items():
         with suppress(OSError):  # the run does not need them
-            (run / FOLDER).mkdir(exist_ok=True)
-            copy = run / FOLDER / f"{module}.py.txt"
-            if copy.exists() and copy.read_bytes() != file.read_bytes():
-                copy = copy.with_name(f"{module}.{_digest(file.read_bytes())}.py.txt")
-            shutil.copyfile(file, copy)
+            content = file.read_bytes()
+            name = Path(*file.parts[-1 - module.count(".") - (file.stem == "__init__") :])
+            copy = run / FOLDER / name
+            if copy.exists() and copy.read_bytes() != content:
+                copy = run / FOLDER / _digest(content) / name
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(content)
 
 
 def changed_files(facts: Mapping[str, Any]) -> list[Path]:

@@ -122,7 +122,7 @@ class TimeWindows:
 
     def contract(self) -> DataContract:
         """Return what the windows have learned of the source."""
-        return replace(self.description, step=self.step.known)
+        return replace(self.description, step=self.step.known, stride=self.stride)
 
     def expect(self, contract: DataContract) -> None:
         """Take the time step and the description of a trained model, as far as it has them."""

@@ -98,7 +98,7 @@ def test_a_changed_network_is_named_once_wherever_the_model_is_loaded(edit, capl
         (message,) = messages
         assert "another output" in message, name
         assert "checked_parts.py has changed" in message
-    assert "SiLU" in Path("run/code/checked_parts.py.txt").read_text()
+    assert "SiLU" in Path("run/code/checked_parts.py").read_text()
     assert (list_checkpoints(Path("run"))[0] / FACTS).stat().st_size < 20_000
 
 
@@ -145,7 +145,9 @@ def test_init_from_refuses_swapped_channels_and_warns_of_others():
     network = {"use": "torch.nn:Conv2d", "in_channels": 2, "out_channels": 2, "kernel_size": 1}
 
     def tuned(records, **model):
-        settings = config({"contact": "a.bp5"}, {**NEXT, "records": [*records]}, network=network, **model)
+        settings = config(
+            {"contact": "a.bp5"}, {**NEXT, "records": [*records]}, network=network, **model
+        )
         return " ".join(run(settings, out=f"{records}{len(model)}")["warnings"])
 
     assert not tuned("pv")
@@ -154,6 +156,15 @@ def test_init_from_refuses_swapped_channels_and_warns_of_others():
         tuned("vp", init_from="pv0")
     assert "(v, p), but" in tuned("vp", init_from="pv0", keep_statistics=False)
     assert "(p, w), but" in tuned("pw", init_from="pv0")
+
+
+def test_init_from_warns_of_another_time_step_or_normaliser():
+    source = {"contact": write("a.bp5", waves(1, outputs=12))}
+    run(config(source))
+    (warning,) = run(config(source, {**NEXT, "stride": 2}, init_from="run"), out="a")["warnings"]
+    assert "time step is 2 s or 2 iterations, but the model uses 1 s" in warning
+    raw = run(config(source, init_from="run"), "transforms.normaliser=null", out="b")
+    assert "its statistics are not kept" in raw["warnings"][0]
 
 
 def unseeded(seed, ignores_seed):

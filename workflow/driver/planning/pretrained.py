@@ -58,9 +58,10 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         return Pretrained(model=model, normaliser=normaliser, source=source)
     if not hasattr(normaliser, "freeze_after"):
         raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
+    samples = (asked and normaliser.freeze_after) or 1
     return Pretrained(
         model=model,
-        normaliser=dataclasses.replace(normaliser, freeze_after=normaliser.freeze_after or 1),
+        normaliser=dataclasses.replace(normaliser, freeze_after=samples),
         moments=plugins.load(f"{SOURCES}:pretrained_moments", KEY)(path),
         source=source,
     )
@@ -68,18 +69,18 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
 
 def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
     """Return whether the source's statistics mean the same to this normaliser; warn if not."""
-    theirs = dict(source["normaliser"] or {})
-    own = plugins.spec(normaliser) if hasattr(normaliser, "freeze_after") else {}
-    keys = {"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"}
-    other = sorted(
-        key for key in keys if plugins.show(theirs.get(key)) != plugins.show(own.get(key))
-    )
-    if not other and bool(own) == (normaliser is not None):
-        return True
+    theirs = source["normaliser"] or {}
+    why = "cannot be frozen"
+    if normaliser is None or hasattr(normaliser, "freeze_after"):
+        own = plugins.spec(normaliser) if normaliser else {}
+        keys = sorted({"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"})
+        other = next((key for key in keys if theirs.get(key) != own.get(key)), None)
+        if other is None:
+            return True
+        why = f"has {other}: {own.get(other)}, and that model had {theirs.get(other)}"
     log.warning(
-        "%s: its statistics are not kept, because transforms.normaliser differs from its own%s. "
-        "The first predictions will differ from its own.",
-        *(KEY, "".join(f" in '{key}', which was {theirs.get(key)}" for key in other[:1])),
+        "%s: its statistics are not kept, so the predictions change at once. The normaliser %s.",
+        *(KEY, why),
     )
     return False
 
