@@ -20,8 +20,10 @@ from torch.nn import functional
 from learners.components.decoders import Deconvolution, Template, perceptron
 from learners.components.distances import Chamfer, CloudDistance
 from learners.components.losses import kl_to_standard_normal
+from learners.score_units import convert, in_score_units
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
+from workflow.score_units import Units
 
 SMALLEST_VARIANCE = 1e-8
 
@@ -91,9 +93,14 @@ class PointCloudVAE:
     ) -> dict[str, Tensor]:
         cloud = arrays[self.array]  # (batch, n, features)
         decoded, mean, variance = network(cloud, generator)
-        distance = self.distance(decoded, cloud).mean()
-        kl = kl_to_standard_normal(mean, variance).mean()
-        return {"total": distance + self.kl_weight * kl, "distance": distance, "kl": kl}
+
+        def terms_in(units: Units) -> dict[str, Tensor]:
+            pair = (convert(units, self.array, points) for points in (decoded, cloud))
+            distance = self.distance(*pair).mean()
+            kl = kl_to_standard_normal(mean, variance).mean()
+            return {"total": distance + self.kl_weight * kl, "distance": distance, "kl": kl}
+
+        return in_score_units(terms_in)
 
     # ------------------------------------------------------------ evaluation
 

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Iterator, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from learners.data.inputs import VALID
+from learners.score_units import as_tensor, convert
 from workflow import context_arrays
 from workflow.context_arrays import MEAN, PARAMETER, SPACING, STD, STEP, TIME_STEP
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, parameters_of, suggest_name
+from workflow.score_units import Conversion, Units
 from workflow.types import Array
+from workflow.windows.steps import INPUT
+
+log = logging.getLogger(__name__)
 
 SAME_SPACING = 1e-6  # relative difference
+CHECKED_STEPS = 4  # at the start, in which the origin of a converted tensor is examined
 
 
 class LossContext:
@@ -31,6 +38,7 @@ class LossContext:
             unrolled step, their frames are the model's earlier outputs.
         step: The number of training steps so far.
         training: False in validation.
+        knows_valid: Whether the loss has asked for `valid`.
     """
 
     def __init__(self, arrays: Mapping[str, Tensor], *, target: str, training: bool) -> None:
@@ -45,6 +53,21 @@ class LossContext:
         self.inputs = {name: t.clone() for name, t in self._data.items() if name != target}
         self.step = int(arrays[STEP][0]) if STEP in arrays else 0
         self.training = training
+        self.knows_valid = False
+
+    def in_units(self, units: Units) -> LossContext:
+        """Return the context of a target and its earlier frames that are converted to `units`."""
+        if self._target not in units:
+            return self
+        factor, shift, frames = units[self._target]
+        arrays = {**self._arrays, **self.inputs}
+        _convert(arrays, self._target, factor, shift)
+        if frames and INPUT in self.inputs:
+            given = [(0, arrays[INPUT].shape[1] - frames * len(factor))]
+            given += [(0, 0)] * (factor.ndim - 1)
+            factor = np.pad(np.concatenate([factor] * frames), given, constant_values=1)
+            _convert(arrays, INPUT, factor, np.pad(np.concatenate([shift] * frames), given))
+        return LossContext(arrays, target=self._target, training=self.training)
 
     @property
     def parameters(self) -> Mapping[str, Tensor]:
@@ -74,6 +97,7 @@ class LossContext:
     @property
     def valid(self) -> Tensor:
         """Which cells of the target are valid, as a Boolean tensor of its shape."""
+        self.knows_valid = True
         marked = self._arrays.get(self._target + VALID)
         if marked is None:
             return torch.ones_like(self._data[self._target], dtype=torch.bool)
@@ -91,24 +115,58 @@ class LossContext:
 
         Args:
             tensor: An output, the target, one of `inputs` or a slice of one.
-            name: The array whose units any other tensor has; by default the target.
+            name: The array whose units any other tensor has. What is computed from the output
+                needs none.
 
         Returns:
             A float32 tensor, or float64 if float32 would lose the signal of the array.
 
         Raises:
             ConfigError: The normaliser does more than shift and scale.
-            DataError: The tensor does not have the axes and the channels of that array.
+            DataError: The tensor does not have the axes and the channels of that array, or is a
+                copy of an input's channels that has no `name`.
         """
         if name is not None:
             return self._scaled(tensor, name)
         for own, whole in (*self.inputs.items(), *self._data.items()):
             if tensor is whole:
                 return self._scaled(tensor, own)
-            if tensor._base is whole and whole.is_contiguous():
-                scaled = self._scaled(whole, own).contiguous()
-                return scaled.as_strided(tensor.size(), tensor.stride(), tensor.storage_offset())
-        return self._scaled(tensor, self._target)
+        for own, whole in (*self.inputs.items(), *self._data.items()):
+            if (offset := _offset_within(tensor, whole)) is not None:
+                scaled = torch.empty_strided(
+                    whole.size(), whole.stride(), dtype=self._dtype(own), device=whole.device
+                )
+                scaled.copy_(self._scaled(whole, own))
+                return scaled.as_strided(tensor.size(), tensor.stride(), offset)
+        scaled = self._scaled(tensor, self._target)
+        if self.training and torch.is_grad_enabled() and not tensor.requires_grad:
+            self._check_origin(tensor)
+        return scaled
+
+    def _dtype(self, name: str) -> torch.dtype:
+        return self._arrays.get(MEAN + name, self._data[name]).dtype
+
+    def _check_origin(self, tensor: Tensor) -> None:
+        """Refuse or warn if a tensor that is not the network's may be in an input's units."""
+        if self.step >= CHECKED_STEPS or _has_channels_of(tensor, self._data[self._target]):
+            return
+        others = [name for name in self.inputs if not self._has_units_of_target(name)]
+        for name in others:
+            if _has_channels_of(tensor, self.inputs[name]):
+                raise DataError(
+                    f"context.physical got a copy of channels of '{name}', whose units it cannot "
+                    f"tell. Convert the whole array first: context.physical(whole, '{name}')."
+                )
+        if others:
+            _warn_of_assumed_units(self._target)
+
+    def _has_units_of_target(self, name: str) -> bool:
+        """Return whether all of an array's channels repeat the scales of the target's."""
+        for prefix in (MEAN, STD):
+            own, target = (self._arrays[prefix + n][0].flatten() for n in (name, self._target))
+            if len(own) % len(target) or not (own.reshape(-1, len(target)) == target).all():
+                return False
+        return True
 
     def _scaled(self, tensor: Tensor, name: str) -> Tensor:
         if name not in self._data:
@@ -146,6 +204,45 @@ class LossContext:
         dtype = self._arrays.get(MEAN + self._target, target).dtype
         values = self._known(name, otherwise).reshape(-1, *[1] * (target.ndim - 1))
         return values.to(dtype).to(self._device, non_blocking=True)
+
+
+def _convert(arrays: dict[str, Tensor], name: str, factor: Array, shift: Array) -> None:
+    """Replace an array by `array * factor + shift`, and adapt its way to physical units."""
+    converted = convert({name: Conversion(factor, shift)}, name, arrays[name])
+    arrays[name] = converted * arrays[name + VALID] if name + VALID in arrays else converted
+    if MEAN + name in arrays:
+        mean, std = arrays[MEAN + name], arrays[STD + name]
+        arrays[STD + name] = std / as_tensor(factor, std)
+        arrays[MEAN + name] = mean - std * as_tensor(shift / factor, std)
+
+
+def _offset_within(tensor: Tensor, whole: Tensor) -> int | None:
+    """Return where a view begins among the values of another tensor, or None if it is no view."""
+    if tensor.untyped_storage().data_ptr() != whole.untyped_storage().data_ptr():
+        return None
+
+    def span(t: Tensor) -> int:
+        return sum((size - 1) * step for size, step in zip(t.size(), t.stride(), strict=True))
+
+    offset = int(tensor.storage_offset() - whole.storage_offset())
+    return offset if 0 <= offset <= span(whole) - span(tensor) else None
+
+
+def _has_channels_of(tensor: Tensor, whole: Tensor) -> bool:
+    """Return whether each channel has the values of one of another tensor's, in any order."""
+    if tensor.ndim < 2 or (len(tensor), *tensor.shape[2:]) != (len(whole), *whole.shape[2:]):
+        return False
+    own, known = (t.detach().transpose(0, 1).flatten(1).sort().values for t in (tensor, whole))
+    return all(any(torch.equal(channel, other) for other in known) for channel in own)
+
+
+@cache  # once in each process
+def _warn_of_assumed_units(target: str) -> None:
+    log.warning(
+        "context.physical got a tensor that does not come from the network, and takes it to have "
+        "the units of '%s'. Name its array, as in context.physical(tensor, '%s').",
+        *(target, target),
+    )
 
 
 class _Parameters(Mapping[str, Tensor]):

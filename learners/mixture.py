@@ -21,6 +21,7 @@ from torch.nn import functional
 
 from learners.autoencoder import normal_like, resolve_device
 from learners.components.decoders import perceptron
+from learners.score_units import in_score_units
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 
@@ -91,7 +92,8 @@ class CloudMixture:
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
-        return dict(network(arrays[self.array], generator)[0])
+        terms = dict(network(arrays[self.array], generator)[0])
+        return in_score_units(lambda units: terms)  # each cloud is standardised, so it has none
 
     @property
     def cloud(self) -> str:

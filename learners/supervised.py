@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -24,16 +25,27 @@ from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
 from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.graph_network import LAYERS, GraphNetwork
+from learners.loss_checks import (
+    COUNTS_INVALID,
+    LossFindings,
+    loss_operations,
+    unfit_labels,
+    unreachable_target,
+)
 from learners.networks import checked_terms, infer, seeded_rng
 from learners.runtime.compiled import unwrap_compiled
+from learners.score_units import can_convert, convert, in_score_units
 from learners.unet import UNet
 from workflow.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
+from workflow.score_units import Units
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, TARGET
 
 LOSS = "billow_loss"  # attribute of the network that holds the loss
+FINDINGS = "billow_loss_findings"  # and what is known of it
+LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +138,11 @@ class Supervised:
     def needs_context(self) -> bool:
         """Whether the loss asks for a context."""
         return self._context_parameter is not None
+
+    @property
+    def predicts_logits(self) -> bool:
+        """Whether the loss is one of torch's that take the output for logits."""
+        return self.loss is not None and self._has_torch_loss and bool(LOGITS.search(self.loss.use))
 
     @cached_property
     def _context_parameter(self) -> str | None:
@@ -296,16 +313,54 @@ class Supervised:
         """Apply the loss. `valid` marks the cells of `target` that count; None means all."""
         if self._needs_equal_shapes(output, target):
             self._check_shape(output, target)
+
+        def terms_in(units: Units) -> dict[str, Tensor]:
+            guess, truth = (convert(units, self.target, tensor) for tensor in (output, target))
+            if units and valid is not None:
+                truth = truth * valid
+            contexts = {name: context.in_units(units) for name, context in keywords.items()}
+            return self._apply_loss(network, guess, truth, valid, contexts)
+
+        if self._takes_any_units(network, output, target):
+            return in_score_units(terms_in)
+        return terms_in({})
+
+    def _takes_any_units(self, network: nn.Module, output: Tensor, target: Tensor) -> bool:
+        """Return whether the loss only compares two arrays that are in the target's units."""
+        is_comparison = output.shape == target.shape and not isinstance(network, NetworkWithLoss)
+        return is_comparison and target.is_floating_point() and can_convert(self.target, target)
+
+    def _apply_loss(
+        self,
+        network: nn.Module,
+        output: Tensor,
+        target: Tensor,
+        valid: Tensor | None,
+        keywords: Mapping[str, LossContext],
+    ) -> dict[str, Tensor]:
         loss = getattr(network, LOSS)
+        findings: LossFindings = vars(network).setdefault(FINDINGS, LossFindings())
+        checked = output if findings.is_due(output, target) and not keywords else None
+        if checked is not None:
+            findings.warn(unreachable_target(checked, target, self.target))
+            if self.loss is not None and self._has_torch_loss:  # before it can raise
+                findings.warn(unfit_labels(self.loss.use.rpartition(":")[2], target, self.target))
         # A context describes all samples, so none may be left out. It has the mask instead.
         if valid is not None and (output.shape == target.shape or not keywords):
             output, target = self._without_invalid_cells(output, target, valid)
             if type(loss) is RelativeError:
                 return {"total": loss(output, target, valid)}
-            if self._has_torch_loss:  # turn its mean over all cells into one over the valid cells
+            if self._has_torch_loss and not self.predicts_logits:  # a mean that is 0 without errors
                 return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}
         result = loss(output, target, **keywords)
         terms = dict(result) if isinstance(result, Mapping) else {"total": result}
+        if checked is not None and not self._has_torch_loss:
+            for operation in loss_operations(terms.get("total"), checked):
+                findings.warn(unfit_labels(operation, target, self.target))
+        if valid is not None and any(not context.knows_valid for context in keywords.values()):
+            findings.warn(COUNTS_INVALID)
+        elif valid is not None and output.shape == target.shape and not keywords:
+            terms = findings.undiluted(loss, terms, target, valid)
         if not target.numel():  # the mean over empty samples is NaN, which signals divergence
             return {name: term.nan_to_num(0) for name, term in terms.items()}
         return terms

@@ -13,8 +13,10 @@ from learners.autoencoder import resolve_device
 from learners.components.decoders import Template, perceptron
 from learners.components.distances import CloudDistance, Sliced
 from learners.components.legendre import LegendreMemory
+from learners.score_units import convert, in_score_units
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
+from workflow.score_units import Units
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +74,13 @@ class CloudFromHistory:
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
-        distance = self.distance(network(arrays[self.history]), arrays[self.array]).mean()
-        return {"total": distance, "distance": distance}
+        clouds = network(arrays[self.history]), arrays[self.array]
+
+        def terms_in(units: Units) -> dict[str, Tensor]:
+            distance = self.distance(*(convert(units, self.array, c) for c in clouds)).mean()
+            return {"total": distance, "distance": distance}
+
+        return in_score_units(terms_in)
 
     @property
     def cloud(self) -> str:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import Self
 
 import numpy as np
 
@@ -29,7 +30,8 @@ class ChannelNormaliser(RunningNormaliser):
 
     The moments describe one model step. Besides those of `RunningNormaliser`, they have
     "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
-    "<array>/masked".
+    "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
+    centred such channels all the same.
 
     Attributes:
         arrays: The arrays that have channels; by default all. Others, and the remaining settings,
@@ -64,6 +66,8 @@ class ChannelNormaliser(RunningNormaliser):
             moments[f"{name}/float64"] = np.asarray(array.dtype == np.float64, dtype=np.int64)
             masked = count_non_finite(sample.arrays[name]) > 0
             moments[f"{name}/masked"] = np.asarray(masked, dtype=np.int64)
+            if name in self.uncentred:
+                moments[f"{name}/uncentred"] = np.asarray(1, dtype=np.int64)
         return moments
 
     def merge(self, old: Moments, new: Moments) -> dict[str, Array]:
@@ -72,7 +76,16 @@ class ChannelNormaliser(RunningNormaliser):
             sets_precision = key.endswith("/float64") and not self._is_frozen(old)
             if sets_precision or key.endswith(("/axes", "/masked")):
                 merged[key] = max((m[key] for m in (old, new) if key in m), key=int)
+            elif key.endswith("/uncentred") and key in old:
+                merged[key] = old[key]
         return merged
+
+    def for_scores(self) -> Self:
+        """Return one without input frames, whose target is treated as they make this one's."""
+        uncentred = self.uncentred
+        if self.history and INPUT in uncentred:
+            uncentred += (TARGET,)
+        return RunningNormaliser.for_scores(replace(self, history=0, uncentred=uncentred))
 
     def _is_frozen(self, moments: Moments) -> bool:
         return bool(moments) and self._frozen(moments)
@@ -156,12 +169,18 @@ class ChannelNormaliser(RunningNormaliser):
     def _scale_of(self, name: str, moments: Moments) -> tuple[Float64, Float64]:
         mean, variance = _statistics(name, moments)
         rounding = np.full(len(mean), _rounding(name, moments))
+        uncentred = np.full(len(mean), f"{name}/uncentred" in moments)
         if self.history and name in (INPUT, TARGET):
             shared = self._shared(moments)
             for frame in range(self.history if name == INPUT else 1):
                 where = slice(frame * shared.shape[1], (frame + 1) * shared.shape[1])
                 mean[where], variance[where] = shared
                 rounding[where] = _rounding(TARGET, moments)
+                uncentred[where] = any(f"{n}/uncentred" in moments for n in (INPUT, TARGET))
+        variance[uncentred] += np.square(mean[uncentred])
+        mean[uncentred] = 0.0
+        raw = self._raw_channels(name, len(mean), moments)
+        mean[raw], variance[raw] = 0.0, 1.0
         std = np.sqrt(variance)
         size = np.abs(mean)
         constant = std <= np.maximum(self.floor, rounding * size)
@@ -174,6 +193,19 @@ class ChannelNormaliser(RunningNormaliser):
                 )
             std[constant] = np.where(size > self.floor, size, 1.0)[constant]
         return mean, std
+
+    def _raw_channels(self, name: str, count: int, moments: Moments) -> Array:
+        """Return which channels keep their values. The input frames follow the target."""
+        raw = self._raw_columns(name, count)
+        if self.raw and self.history and name == INPUT:
+            frames = np.tile(self._raw_columns(TARGET, len(moments["target/mean"])), self.history)
+            if (raw[: len(frames)] & ~frames).any():
+                raise ConfigError(
+                    "transforms.normaliser.raw names frames of 'input', which have the scale of "
+                    "'target'. Name the channels of 'target' instead."
+                )
+            raw[: len(frames)] = frames
+        return raw
 
     def _shared(self, moments: Moments) -> Float64:
         """Return the mean and variance over all frames of the windows, (2, channels)."""

@@ -478,10 +478,15 @@ class Crop(_FieldStage):
 
         return _map_fields(frame, crop)
 
+    def resample_axes(self, vectors: Sequence[Array]) -> list[Array]:
+        return [vector[slice(*ends)] for vector, ends in zip(vectors, self.region, strict=False)]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Patch(_FieldStage):
     """Keep one randomly placed patch per sample, the same in all of its fields.
+
+    In `replay.augment`, each use of a sample gets another patch.
 
     Attributes:
         size: Cells along every axis, or along each.
@@ -505,9 +510,24 @@ class Patch(_FieldStage):
         grids = sorted({array.shape[-len(size) :] for array in meshes.on_grid(frame).values()})
         if len(grids) != 1 or np.greater(size, grids[0]).any():
             raise ConfigError(f"Patch needs fields on one grid of at least {size}, got {grids}.")
-        corner = rng.integers(np.subtract(grids[0], size) + 1)
+        corner = self._corner(np.array(grids[0]), np.array(size), rng)
         where = [slice(start, start + cells) for start, cells in zip(corner, size, strict=True)]
         return _map_fields(frame, lambda array: _cells(array, where))
+
+    def _corner(self, grid: Array, size: Array, rng: np.random.Generator) -> Array:
+        return np.asarray(rng.integers(grid - size + 1))
+
+    def for_each_use(self) -> Patch:
+        return _EvenPatch(size=self.size) if type(self) is Patch else self
+
+
+class _EvenPatch(Patch):
+    """Moves a patch that overhangs the grid back inside, so that the edges are not seen less."""
+
+    keeps_references = True
+
+    def _corner(self, grid: Array, size: Array, rng: np.random.Generator) -> Array:
+        return np.asarray(rng.integers(1 - size, grid).clip(0, grid - size))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -553,6 +573,11 @@ class Coarsen(_FieldStage):
             frame = inspect_fields(frame, meshes.on_grid(frame))
         return _map_fields(frame, coarsen)
 
+    def resample_axes(self, vectors: Sequence[Array]) -> list[Array]:
+        factors = np.broadcast_to(self.factor, len(vectors))
+        pairs = zip(vectors, factors, strict=True)
+        return [np.add.reduceat(vector, range(0, len(vector), f)) for vector, f in pairs]
+
 
 def autoregressive_stage(chain: Sequence[Transform]) -> NextStep | None:
     """Return the chain's `NextStep`, unless a later stage may change what its arrays mean."""
@@ -593,7 +618,13 @@ def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:
     return replace(frame, arrays={**frame.arrays, **arrays})
 
 
-def _cells(array: Array, where: list[slice]) -> Array:
+def _cells(array: Array | stored.StoredArray, where: list[slice]) -> Array:
+    if isinstance(array, stored.StoredArray):  # cut its pieces, which hold whole channels
+        grid = array.shape[-len(where) :]
+        values = stored.fetch(array.pieces)
+        parts = [_cells(values[piece.id].reshape(-1, *grid), where) for piece in array.pieces]
+        cut = np.concatenate(parts, dtype=array.dtype)
+        return cut.reshape(*array.shape[: -len(where)], *cut.shape[1:])
     index = [slice(None)] * (array.ndim - len(where)) + where
     return array[tuple(index)]
 

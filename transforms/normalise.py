@@ -14,9 +14,9 @@ the same bits. Columns are joined into groups only when the moments are applied.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -51,6 +51,8 @@ class RunningNormaliser:
             std. Both cause a warning. Applies to arrays of at least 16 rows; None disables it.
         uncentred: Arrays that are only divided by their root mean square, so that signs and mirror
             symmetries are preserved.
+        raw: Arrays that keep their values, such as labels, masks and bounded targets. "input/2"
+            names one channel or column.
     """
 
     groups: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
@@ -59,6 +61,7 @@ class RunningNormaliser:
     floor: float = 1e-30
     outlier: float | None = 1000.0
     uncentred: tuple[str, ...] = ()
+    raw: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.mean not in ("group", "column"):
@@ -88,7 +91,12 @@ class RunningNormaliser:
 
     def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
         """Raise ConfigError if a setting names an array or column that samples do not have."""
-        for setting, names in (("groups", self.groups), ("uncentred", self.uncentred)):
+        raw = [name if name in makes else _split_index(name)[0] for name in self.raw]
+        for setting, names in (
+            ("groups", self.groups),
+            ("uncentred", self.uncentred),
+            ("raw", raw),
+        ):
             for name in names:
                 if name not in makes:
                     raise ConfigError(
@@ -112,6 +120,26 @@ class RunningNormaliser:
         for name, array in sample.arrays.items():
             moments.update(_moments_of(name, self._without_outliers(name, array, sample)))
         return moments
+
+    def for_scores(self) -> Self:
+        """See `workflow.transform_abilities.MeasuresScores`."""
+        other = replace(self, freeze_after=None)
+        vars(other)["_warnings"] = _NoWarnings("")  # their advice is about the training data
+        return other
+
+    def _raw_columns(self, name: str, count: int) -> NDArray[np.bool_]:
+        """Return which of an array's columns or channels keep their values."""
+        marked = np.full(count, name in self.raw)
+        for array, index in map(_split_index, self.raw):
+            if array != name or index is None:
+                continue
+            if index >= count:
+                raise ConfigError(
+                    f"transforms.normaliser.raw names '{name}/{index}', but '{name}' has only the "
+                    f"channels or columns 0 to {count - 1}."
+                )
+            marked[index] = True
+        return marked
 
     @cached_property
     def _warnings(self) -> StreamWarnings:
@@ -143,7 +171,7 @@ class RunningNormaliser:
     def _clip(self, name: str, normal: Array) -> Array:
         """Limit outliers in place, because one huge gradient stalls an adaptive optimizer."""
         limit = self.outlier
-        if limit is None or normal.ndim != 3 or normal.shape[1] < MIN_ROWS:
+        if limit is None or name in self.raw or normal.ndim != 3 or normal.shape[1] < MIN_ROWS:
             return normal
         if max(normal.max(initial=0), -normal.min(initial=0)) > limit:
             beyond = (np.abs(normal) > limit).sum(axis=1, keepdims=True)  # (samples, 1, columns)
@@ -212,6 +240,9 @@ class RunningNormaliser:
             spread = np.sqrt((m2s[group].sum() + count * between) / (count * len(group)))
             mean[group] = centre
             std[group] = 1.0 if self._is_constant(spread, float(np.abs(joint))) else spread
+        if self.raw:
+            raw = self._raw_columns(name, len(mean))
+            mean[raw], std[raw] = 0.0, 1.0
         return mean, std
 
     def _groups(self, name: str, columns: int) -> list[list[int]]:
@@ -232,6 +263,17 @@ class RunningNormaliser:
 
     def _frozen(self, moments: Moments) -> bool:
         return self.freeze_after is not None and int(moments[SAMPLES]) >= self.freeze_after
+
+
+class _NoWarnings(StreamWarnings):
+    def warn(self, key: str, text: str, *, iteration: int | None = None) -> None:
+        """Log nothing."""
+
+
+def _split_index(name: str) -> tuple[str, int | None]:
+    """Split "input/2" into the array and the index, which is None for a whole array."""
+    array, _, index = name.rpartition("/")
+    return (array, int(index)) if array and index.isdecimal() else (name, None)
 
 
 def _moments_of(name: str, array: Array) -> dict[str, Array]:

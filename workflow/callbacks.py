@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.protocols import Normaliser
+from workflow.scores import EVALUATION_SAMPLES
 from workflow.types import Array
 
 METHOD = "on_validation"
@@ -24,6 +25,7 @@ class CallbackRequest:
         normaliser: That of the run.
         moments: Its statistics for these weights.
         facts: What a checkpoint's metadata says about the model and its source.
+        batch_size: The most samples that the network gets at once.
     """
 
     specs: Sequence[Mapping[str, Any]]
@@ -32,6 +34,7 @@ class CallbackRequest:
     normaliser: Normaliser | None
     moments: Mapping[str, Array]
     facts: Mapping[str, Any]
+    batch_size: int = EVALUATION_SAMPLES
 
 
 @dataclass

@@ -70,7 +70,7 @@ def statistics(
 
     The result is empty if the normaliser does more than shift and scale.
     """
-    if normaliser is not None and not _is_affine(type(normaliser)):
+    if normaliser is not None and not is_affine(type(normaliser)):
         return {}
     history = int(batch[HISTORY].flat[0]) if HISTORY in batch else 0
     data = without_context(batch)
@@ -90,8 +90,8 @@ def statistics(
 
 
 @cache
-def _is_affine(normaliser: type) -> bool:
-    """An inherited `scale` does not count if a subclass overrides `denormalise`."""
+def is_affine(normaliser: type) -> bool:
+    """Return whether it only shifts and scales. A subclass that overrides `denormalise` may not."""
     for cls in normaliser.__mro__:
         if vars(cls).keys() & {"scale", "denormalise"}:
             return "scale" in vars(cls)

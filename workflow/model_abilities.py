@@ -111,6 +111,11 @@ class ModelAttributes:
         return 0
 
     @property
+    def predicts_logits(self) -> bool:
+        """Whether its output is compared with its target only through a loss on labels."""
+        return bool(getattr(self._model, "predicts_logits", False))
+
+    @property
     def init_from(self) -> str | None:
         """The path of its pretrained weights."""
         path = getattr(self._model, "init_from", None)
@@ -193,3 +198,9 @@ class PredictingLearner(Protocol):
     def predict(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         """Return normalised predictions (samples, ...) by name, or {} if the model makes none."""
         ...
+
+
+class DividesWindows(Protocol):
+    @property
+    def divides_windows(self) -> bool:
+        """Whether a learner follows the batch size of `workflow.score_units.ValidationArrays`."""

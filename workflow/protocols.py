@@ -361,6 +361,7 @@ class Learner(Protocol):
 
         Args:
             windows: Normalised held-out arrays of shape (batch, ...), by window and array name.
+                A window of more samples than a micro-batch may come in several parts.
             state: A state whose weights to evaluate; None uses the current weights.
 
         Returns:

@@ -11,7 +11,8 @@ import numpy as np
 
 from workflow.types import Array
 
-EVALUATION_SAMPLES = 32  # that a learner evaluates at once, which bounds its memory
+EVALUATION_SAMPLES = 32  # that a learner gathers at once, which bounds its memory
+NEIGHBOURS = 8  # the most training samples that a baseline draws from
 LEVELS = 1024  # of a quantile function
 BOX_MEAN = "box mean"  # names of the baselines that `gaussian_quantiles` computes
 ONE_GAUSSIAN = "one Gaussian"
@@ -96,6 +97,16 @@ def nearest(candidates: Array, query: Array, *, excluded: int | None = None) -> 
     if excluded is not None:
         distances[excluded] = np.inf
     return int(distances.argmin())
+
+
+def best_neighbour_count(draws: Array, truth: Array) -> tuple[int, float]:
+    """Return how many of the neighbours (nearest first, ...) give the lowest mean CRPS, and that.
+
+    The count is 1, 2, 4 or 8. Choosing it on the scored samples favours the baseline slightly.
+    """
+    counts = [2**i for i in range(min(len(draws), NEIGHBOURS).bit_length())]
+    score, count = min((float(crps(draws[:count], truth).mean()), count) for count in counts)
+    return count, score
 
 
 def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: float | None) -> str:

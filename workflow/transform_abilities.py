@@ -119,6 +119,16 @@ class SamplesBatches(Transform, Protocol):
         """Return what replay builds batches with, if they hold only a part of each sample."""
 
 
+class RedrawsEvenly(Transform, Protocol):
+    def for_each_use(self) -> Transform:
+        """Return the stage for `replay.augment`, whose draws cover a sample evenly."""
+
+
+class ResamplesAxes(Transform, Protocol):
+    def resample_axes(self, vectors: Sequence[Array]) -> list[Array]:
+        """Crop or coarsen one vector per axis of the grid, in array order, as it does a field."""
+
+
 class DescribesUnits(Transform, Protocol):
     def units(self) -> Mapping[str, str]:
         """Describe the units of its outputs, by name, to users of the trained model."""
@@ -225,6 +235,11 @@ class NormalisesByChannel(Normaliser, Protocol):
 class HasScale(Normaliser, Protocol):
     def scale(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> tuple[Array, Array]:
         """Return the mean and std that normalise an array, shaped to broadcast against it."""
+
+
+class MeasuresScores(Normaliser, Protocol):
+    def for_scores(self) -> HasScale:
+        """Return a normaliser that measures one array of validation samples in the same way."""
 
 
 class SharesScale(Normaliser, Protocol):

@@ -360,6 +360,8 @@ class Frame(_ReadOnlyArrays):
         dimensions: By record, for the fields whose file has names or coordinates for their axes.
         interval: The iterations and seconds between the simulation's outputs, once they repeat.
             For a joined frame, they are those of the secondary stream.
+        fingerprint: Of its values as they were read, once the transforms have begun; see
+            `workflow.fingerprints`.
     """
 
     stream: str
@@ -377,6 +379,7 @@ class Frame(_ReadOnlyArrays):
     targets: Targets | None = field(default=None, repr=False)
     dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict, repr=False)
     interval: tuple[int, float] | None = field(default=None, repr=False)
+    fingerprint: int = field(default=0, repr=False, compare=False)
 
     @property
     def key(self) -> Key:
@@ -428,6 +431,7 @@ class Sample(_ReadOnlyArrays):
             normalised until a batch is drawn. Fields are float64 if float32 cannot hold them.
         member: The frame's ensemble member, if any.
         masked: Whether NaN marks invalid cells of a field, rather than a bad sample.
+        fingerprint: That of the frame.
     """
 
     stream: str
@@ -437,6 +441,7 @@ class Sample(_ReadOnlyArrays):
     arrays: Mapping[str, Array]
     member: Member | None = None
     masked: bool = False
+    fingerprint: int = field(default=0, repr=False, compare=False)
 
     @property
     def key(self) -> Key:

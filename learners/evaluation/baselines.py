@@ -12,13 +12,22 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
-from workflow.scores import BOX_MEAN, ONE_GAUSSIAN, gaussian_quantiles, nearest
+from workflow.scores import (
+    BOX_MEAN,
+    NEIGHBOURS,
+    ONE_GAUSSIAN,
+    best_neighbour_count,
+    gaussian_quantiles,
+    nearest,
+    quantiles,
+)
 from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud
 GAUSSIAN_POINTS = 256
 STIFF = 1e-2  # ridge penalty, relative to the mean input variance
 MIN_VARIANCE = 1e-30  # keeps the system solvable for constant inputs
+CHOOSING = 1024  # samples, at most, on which the number of neighbours is chosen
 MOST = 4096  # approximate limit on the electrons pooled per region
 
 
@@ -99,6 +108,10 @@ class NearestSampleBaseline:
     def __init__(self, known: TrainingSet) -> None:
         self._known = known
 
+    def as_distribution(self, samples: Sequence[Sample], column: int) -> NeighboursBaseline:
+        """Return the baseline that draws from several neighbours."""
+        return NeighboursBaseline(self._known, samples, column)
+
     def guess(self, sample: Sample, region: str) -> Prediction:
         known = self._known
         by_light = nearest(known.light, known.light_of(sample))
@@ -107,6 +120,31 @@ class NearestSampleBaseline:
             clouds=known.samples[by_light].arrays[known.cloud][None],
             spectra={name: known.samples[by_shape].arrays[name] for name in known.spectra},
         )
+
+
+class NeighboursBaseline:
+    """Draw the clouds of the training samples with the nearest spectra, as a distribution.
+
+    Their number is that which gives `samples` the lowest CRPS in `column`.
+    """
+
+    name = "nearest training samples"
+
+    def __init__(self, known: TrainingSet, samples: Sequence[Sample], column: int) -> None:
+        self._known = known
+        scored = samples[:: -(-len(samples) // CHOOSING)]
+        draws = [quantiles(self._nearest(s, NEIGHBOURS)[..., column]) for s in scored]
+        truth = np.stack([quantiles(s.arrays[known.cloud][:, column]) for s in scored])
+        self._count = best_neighbour_count(np.stack(draws, axis=1), truth)[0]
+
+    def guess(self, sample: Sample, region: str) -> Prediction:
+        return Prediction(clouds=self._nearest(sample, self._count))
+
+    def _nearest(self, sample: Sample, count: int) -> Array:
+        known = self._known
+        distances = np.square(known.light - known.light_of(sample)).sum(axis=1)
+        rows = np.argsort(distances, kind="stable")[:count]
+        return np.stack([known.samples[row].arrays[known.cloud] for row in rows])
 
 
 class RegionMeanBaseline:

@@ -300,6 +300,10 @@ class Evaluation:
         elif replayed and spectra:
             fitted = TrainingSet(replayed, scale, cloud=self._cloud, spectra=spectra)
             self._predictors += [NearestSampleBaseline(fitted), RidgeBaseline(fitted, seed=seed)]
+        if self._trained.infers_clouds:
+            column = ModelAttributes(model).scored_column
+            nearest = [p for p in self._predictors if isinstance(p, NearestSampleBaseline)]
+            self._predictors += [single.as_distribution(samples, column) for single in nearest]
         self._halved = not again
         self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
         self._informed: list[Predictor] = []  # these see electrons of the box

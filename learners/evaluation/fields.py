@@ -19,58 +19,22 @@ from learners.surrogate import Surrogate
 from workflow.context_arrays import context_of
 from workflow.contract import DataContract
 from workflow.errors import DataError
-from workflow.scores import crps
+from workflow.field_scores import (
+    ENSEMBLE_COLUMNS,
+    EQUAL_CELLS,
+    Cells,
+    TrueField,
+    draws_differ,
+    ensemble_scores,
+)
+from workflow.field_scores import vrmse as vrmse
 from workflow.types import Array
 from workflow.windows.rollout import Rollout, masked_like
 from workflow.windows.steps import INPUT
 
 Arrays = Mapping[str, Array]
-ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
-DOUBLE_ROUNDING = 2.0**-44
 SHOWN_STEPS = 8
 TRIAL_DRAWS = 8  # that tell whether a model is stochastic
-SAME_DRAW = 1e-5  # of the target's standard deviation, for kernels whose rounding varies
-ENSEMBLE_COLUMNS = ("crps", "spread", "mean_error")
-
-
-def vrmse(prediction: Array, truth: Array) -> Array:
-    """Return the RMS error over the spatial standard deviation of the truth, per channel.
-
-    Both arrays are (channels, *grid); a vector counts as one channel. The result is NaN where the
-    truth is uniform, and infinite where the prediction is not finite. Cells in which the truth is
-    NaN are left out.
-    """
-    exact = truth.reshape(len(truth) if truth.ndim > 1 else 1, -1).astype(np.float64)
-    invalid, cells = np.isnan(exact), np.full(len(exact), exact.shape[1])
-    if masked := invalid.any():
-        cells, exact[invalid] = (cells - invalid.sum(axis=1)).clip(1), 0
-
-    def rms(values: Array) -> Array:
-        if masked:
-            values[invalid] = 0
-        return np.asarray(np.sqrt(np.einsum("ij,ij->i", values, values) / cells))
-
-    mean = exact.sum(axis=1) / cells
-    spread, error = rms(exact - mean[:, None]), rms(prediction.reshape(exact.shape) - exact)
-    rounding = DOUBLE_ROUNDING if truth.dtype == np.float64 else ROUNDING
-    spread[spread <= rounding * np.abs(mean)] = np.nan
-    return np.asarray(np.where(np.isfinite(error), error, np.inf) / spread)
-
-
-def ensemble_scores(draws: Array, truth: Array) -> Array:
-    """Return `ENSEMBLE_COLUMNS` per channel, (3, channels), in the units of `vrmse`.
-
-    The spread of the draws (draws, channels, *grid) is corrected for their number. It then equals
-    the error of their mean if the truth behaves like another draw.
-    """
-    count = len(draws)
-    errors = draws.astype(np.float64) - truth
-    spread = errors.std(axis=0, ddof=1) * math.sqrt((count + 1) / count)
-    cells = crps(errors, np.zeros(())).reshape(len(truth) if truth.ndim > 1 else 1, -1)
-    valid = ~np.isnan(truth).reshape(cells.shape)
-    mean_crps = cells.sum(axis=1, where=valid) / valid.sum(axis=1).clip(1)
-    uniform_crps = np.broadcast_to(mean_crps[:, None], cells.shape).reshape(truth.shape)
-    return np.stack([vrmse(truth + e, truth) for e in (uniform_crps, spread, errors.mean(axis=0))])
 
 
 def make_surrogate(
@@ -104,9 +68,8 @@ class SamplePredictor:
 
     def is_stochastic(self, arrays: Arrays) -> bool:
         """Return whether the predictions for a sample differ by more than rounding."""
-        first, *others = (self(arrays) for _ in range(TRIAL_DRAWS))
-        rounding = SAME_DRAW * np.nanstd(arrays[self._target])
-        return any((np.abs(other - first) > rounding).any() for other in others)
+        draws = np.stack([self(arrays) for _ in range(TRIAL_DRAWS)])
+        return draws_differ(draws, arrays[self._target])
 
 
 class MeanLosses:
@@ -173,7 +136,9 @@ class FieldEvaluation:
     ) -> None:
         self._draws = draws
         self._columns = ("model", "persistence") if history else ("model",)
-        self._ensemble_columns = ENSEMBLE_COLUMNS if draws > 1 else ()
+        self._ensemble_columns: tuple[str, ...] = ()
+        if draws > 1:
+            self._ensemble_columns = ENSEMBLE_COLUMNS + ("persist_crps",) * bool(history)
         self._predict = predict
         self._target = target
         self._history = history
@@ -185,7 +150,13 @@ class FieldEvaluation:
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def add(
-        self, arrays: Arrays, trajectory: Hashable, position: int, *, scored: bool = True
+        self,
+        arrays: Arrays,
+        trajectory: Hashable,
+        position: int,
+        *,
+        scored: bool = True,
+        cells: Cells = EQUAL_CELLS,
     ) -> None:
         """Score a sample. `position` counts model steps along its trajectory and may skip some.
 
@@ -200,13 +171,13 @@ class FieldEvaluation:
             )
         self._example = truth, prediction[0]
         if not self._history:
-            self._score(1, truth, prediction)
+            self._score(1, truth, cells, prediction)
             return
         end = self._history * len(truth)  # of the frames in the input
         given = {**inputs, INPUT: inputs[INPUT][end:]}
         fresh = Rollout(inputs[INPUT][None, :end].repeat(self._draws, axis=0), self._history)
         if scored:
-            self._score(1, truth, prediction, fresh.start[0])
+            self._score(1, truth, cells, prediction, fresh.start[0])
         running = self._trajectories.get(trajectory)
         if running is None or not self._can_reach(running, given, position):
             fresh.advance(prediction)
@@ -214,7 +185,8 @@ class FieldEvaluation:
             return
         self._advance(running, given, position)
         if scored:
-            self._score(running.rollout.steps, truth, running.prediction, running.rollout.start[0])
+            rollout = running.rollout
+            self._score(rollout.steps, truth, cells, running.prediction, rollout.start[0])
 
     def _can_reach(self, running: _Trajectory, given: Arrays, position: int) -> bool:
         """Return whether a position is within the horizon, and the inputs until then are known."""
@@ -238,14 +210,19 @@ class FieldEvaluation:
         running.given = given
         running.position = position
 
-    def _score(self, steps: int, truth: Array, draws: Array, start: Array | None = None) -> None:
+    def _score(
+        self, steps: int, truth: Array, cells: Cells, draws: Array, start: Array | None = None
+    ) -> None:
         if start is not None:  # nothing is predicted where it was invalid
             truth = masked_like(start, truth)
-        columns = [np.mean([vrmse(draw, truth) for draw in draws], axis=0)]
+        field = TrueField(truth, cells)
+        columns = [np.mean([field.vrmse(draw) for draw in draws], axis=0)]
         if start is not None:
-            columns.append(vrmse(start, truth))
+            columns.append(field.vrmse(start))
         if self._ensemble_columns:
-            columns.extend(ensemble_scores(draws, truth))
+            columns.extend(ensemble_scores(draws, field))
+        if self._ensemble_columns and start is not None:
+            columns.append(field.crps(start[None]))
         self._errors.setdefault(steps, []).append(np.stack(columns))
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
@@ -282,7 +259,7 @@ class FieldEvaluation:
         if self._ensemble_columns:
             lines.append(
                 f"The model is stochastic; {self._draws} draws were scored. If it is calibrated, "
-                "their spread equals mean_error, the error of their mean."
+                "their spread equals mean_error, the error of their mean. Judge it by its crps."
             )
         return "\n".join(lines)
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
+from learners.replica.evaluation import batches_of
 from learners.surrogate import EXAMPLES, Surrogate, build_header
 from workflow import ragged
 from workflow.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
@@ -18,6 +21,7 @@ from workflow.context_arrays import is_context, with_parameters
 from workflow.contract import DataContract
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, show
+from workflow.score_units import Scoring, ValidationArrays
 from workflow.state.images import MAX_BYTES
 from workflow.stored import fetched
 from workflow.streams.global_state import GlobalState
@@ -46,6 +50,35 @@ class Samples(dict[str, Array]):
 def _stacked(samples: Sequence[Arrays]) -> dict[str, Array]:
     samples = [with_parameters(sample, samples[0]) for sample in samples]
     return {name: np.stack([sample[name] for sample in samples]) for name in samples[0]}
+
+
+@dataclass(frozen=True, kw_only=True)
+class _BatchedSurrogate(Surrogate):
+    """Gives the network no more samples at once than training does, so that it fits its device."""
+
+    batch_size: int
+
+    def _call(self, method: Any, arrays: Any) -> Any:
+        count = len(next(iter(arrays.values()), ())) if isinstance(arrays, Mapping) else 0
+        if count <= self.batch_size or ragged.collates(self.model):
+            return super()._call(method, arrays)
+        results = []
+        for first in range(0, count, self.batch_size):
+            batch = {name: array[first : first + self.batch_size] for name, array in arrays.items()}
+            results.append(super()._call(method, batch))
+        if isinstance(results[0], Mapping):
+            return {name: torch.cat([result[name] for result in results]) for name in results[0]}
+        return torch.cat(results)
+
+    def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
+        if ragged.collates(self.model):
+            return super().losses(arrays)
+        sums: dict[str, float] = {}
+        count = ragged.count_samples(arrays)
+        for batch in batches_of(ValidationArrays(arrays, Scoring(batch_size=self.batch_size))):
+            for name, value in super().losses(batch).items():
+                sums[name] = sums.get(name, 0.0) + value * (ragged.count_samples(batch) / count)
+        return sums
 
 
 class Callbacks:
@@ -97,7 +130,8 @@ class Callbacks:
         else:
             samples = Samples(needed, about.get("history", 0))
             examples = {name: array[:EXAMPLES] for name, array in samples.items()}
-        model = Surrogate(
+        model = _BatchedSurrogate(
+            batch_size=request.batch_size,
             model=self._model,
             network=network.eval(),
             about=about,

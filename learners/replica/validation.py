@@ -9,13 +9,15 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from learners.data.inputs import field_names, to_tensors, without_cloud
 from learners.inference.self_check import record
-from learners.networks import eval_mode, infer, loss_terms, seeded_rng
+from learners.networks import eval_mode, infer, seeded_rng
 from learners.replica.callbacks import Callbacks
+from learners.replica.evaluation import batches_of, mean_losses
 from learners.replica.model_replica import ModelReplica
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
@@ -31,7 +33,6 @@ from workflow.model_abilities import (
     predicts_cloud,
     supports,
 )
-from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
 
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 
 class ValidatingReplica(ModelReplica):
     """Evaluates the network, with the moving average of its parameters if there is one."""
+
+    divides_windows = True
 
     def evaluate_windows(
         self,
@@ -65,66 +68,55 @@ class ValidatingReplica(ModelReplica):
             arrays: Normalised arrays of shape (samples, ...).
             state: Weights to evaluate instead of the learner's own, which are left unchanged.
         """
-        batches = self._evaluation_batches(arrays)
-        self.prepare(arrays)
-        network = self._network if state is None else self._network_of(state, arrays)
-        sums: dict[str, float] = {}
+        network = self._network_of(state, arrays)
         with self._evaluating(network):
-            for count, tensors in batches:
-                terms = infer(partial(loss_terms, self._model, network, tensors))
-                for name, value in terms.items():
-                    sums[name] = sums.get(name, 0.0) + count * value.item()
-        samples = sum(count for count, _ in batches)
-        return {name: value / samples for name, value in sums.items()}
+            to_tensors = partial(self._tensors, where="evaluation")
+            return mean_losses(self._model, network, arrays, to_tensors)
 
     def _network_of(
-        self, state: Mapping[str, Array], arrays: Mapping[str, Array]
+        self, state: Mapping[str, Array] | None, arrays: Mapping[str, Array]
     ) -> torch.nn.Module:
-        """Return another network, with the weights of a state."""
+        """Return the network, prepared for these arrays, or another with the weights of a state."""
+        first = next(batches_of(arrays))
+        self.prepare(first)
+        if state is None:
+            return self._network
         if not self._is_blank(state):
             return with_weights(self._network, inference_weights(state))
         network = self._build()
-        self._materialise(network, arrays)
+        self._materialise(network, first)
         return network
 
-    def _evaluation_batches(
-        self, arrays: Mapping[str, Array]
-    ) -> list[tuple[int, dict[str, Tensor]]]:
-        """Return the size and the model's input of each batch of up to `EVALUATION_SAMPLES`."""
-        batches = []
-        if ragged.is_ragged(arrays):
-            samples = ragged.split(arrays)
-            for first in range(0, len(samples), EVALUATION_SAMPLES):
-                part = samples[first : first + EVALUATION_SAMPLES]
-                batches.append((len(part), self._tensors(ragged.join(part), where="evaluation")))
-            return batches
-        tensors = self._tensors(arrays, where="evaluation")
-        count = ragged.count_samples({name: arrays[name] for name in tensors if name in arrays})
-        for first in range(0, count, EVALUATION_SAMPLES):
-            end = min(count, first + EVALUATION_SAMPLES)
-            batches.append((end - first, {name: t[first:end] for name, t in tensors.items()}))
-        return batches
-
-    def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    def predict(
+        self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
+    ) -> dict[str, Array]:
         """Return normalised predictions (samples, ...) by name, or {} if the model makes none.
 
         Args:
             arrays: Normalised arrays of shape (samples, ...). Only the model's inputs are required.
+            state: Weights to use instead of the learner's own.
         """
         model = self._model
         needs = model.needs()
         if not supports(model, Predicts):
             return {}
-        self.prepare(arrays)
+        network = self._network_of(state, arrays)
         inputs = ModelAttributes(model).inputs
         if inputs is not None:
             needs = {n: shape for n, shape in needs.items() if n in arrays or n in inputs}
         where = f"{self.name}, prediction"
         masked = field_names(model)
-        tensors = to_tensors(arrays, needs, where=where, device=self.device, masked=masked)
-        with self._evaluating(self._network):
-            outputs = infer(partial(model.predict, self._network, tensors))
-            return {name: t.detach().float().cpu().numpy().copy() for name, t in outputs.items()}
+        parts = []
+        with self._evaluating(network):
+            for batch in batches_of(arrays):
+                tensors = to_tensors(batch, needs, where=where, device=self.device, masked=masked)
+                outputs = infer(partial(model.predict, network, tensors))
+                parts.append(
+                    {n: t.detach().float().cpu().numpy().copy() for n, t in outputs.items()}
+                )
+        if len(parts) == 1:
+            return parts[0]
+        return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
     def self_check(self) -> dict[str, Any]:
         """Return what a checkpoint of the present weights keeps for `self_check.verify`."""
@@ -148,32 +140,42 @@ class ValidatingReplica(ModelReplica):
     def _callbacks(self) -> Callbacks:
         return Callbacks(self._model)
 
-    def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
+    def imagine(
+        self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
+    ) -> Mapping[str, Any]:
         """Generate particle clouds for a preview; see `workflow.protocols.Imagines`."""
         try:
-            self.prepare(arrays)
-            return self._generate(self._tensors(without_context(arrays), where="model preview"))
+            network = self._network_of(state, arrays)
+            generator = torch.Generator().manual_seed(0)
+            parts = []
+            with self._evaluating(network), torch.no_grad():
+                for batch in batches_of(arrays):
+                    tensors = self._tensors(without_context(batch), where="model preview")
+                    parts.append(self._generate(network, tensors, generator))
         except Exception as e:  # a failure in model code should only cost the preview
             log.warning("%s could not generate preview particles: %r", self.name, e)
             return {"way": f"{type(self._model).__name__} failed to generate particles ({e!r})"}
+        if "clouds" not in parts[0]:
+            return parts[0]
+        return {**parts[0], "clouds": np.concatenate([part["clouds"] for part in parts])}
 
-    def _generate(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Any]:
+    def _generate(
+        self, network: torch.nn.Module, tensors: Mapping[str, Tensor], generator: torch.Generator
+    ) -> Mapping[str, Any]:
         model = self._model
         cloud = ModelAttributes(model).cloud
-        with self._evaluating(self._network), torch.no_grad():
-            if supports(model, Draws):
-                generator = torch.Generator().manual_seed(0)
-                blind = without_cloud(tensors, cloud)
-                clouds = model.draw(self._network, blind, clouds=1, generator=generator)[:, 0]
-                way = "from radiation alone"
-            elif supports(model, Predicts) and predicts_cloud(model):
-                clouds = model.predict(self._network, without_cloud(tensors, cloud))[cloud]
-                way = "from its inputs alone"
-            elif supports(model, Reconstructs):
-                clouds = model.reconstruct(self._network, tensors)
-                way = "from latents"
-            else:
-                return {"way": f"{type(model).__name__} does not generate particles"}
+        if supports(model, Draws):
+            blind = without_cloud(tensors, cloud)
+            clouds = model.draw(network, blind, clouds=1, generator=generator)[:, 0]
+            way = "from radiation alone"
+        elif supports(model, Predicts) and predicts_cloud(model):
+            clouds = model.predict(network, without_cloud(tensors, cloud))[cloud]
+            way = "from its inputs alone"
+        elif supports(model, Reconstructs):
+            clouds = model.reconstruct(network, tensors)
+            way = "from latents"
+        else:
+            return {"way": f"{type(model).__name__} does not generate particles"}
         return {"clouds": clouds.cpu().numpy(), "array": cloud, "way": way}
 
     @contextmanager

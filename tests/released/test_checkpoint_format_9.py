@@ -7,6 +7,7 @@ import pytest
 
 import billow
 from learners.unet import UNet
+from workflow.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 
@@ -24,6 +25,13 @@ def test_the_run_ends_like_an_uninterrupted_one(tmp_path):
     whole = billow.run("run/config.yaml", *settings, out="whole", inline=True).summary
     assert (summary["warnings"], summary["ledger"]) == (whole["warnings"], whole["ledger"])
     assert summary["loss_last"] == pytest.approx(whole["loss_last"], rel=1e-4)
+    assert summary["validation"] == whole["validation"]
+    assert summary["forgetting"]["steps"] == whole["forgetting"]["steps"]
+
+
+def test_the_checkpoint_recognises_its_training_samples(caplog):
+    assert main(["evaluate", "run", "--on", "climate.nc", "--out", "scores"]) == 0
+    assert "test samples are identical to training data" in caplog.text
 
 
 def test_the_export_knows_its_data_and_checks_itself(monkeypatch, caplog):

@@ -99,15 +99,33 @@ def _validation(summary: Summary) -> Rows:
         text = "not measured"
     else:  # summary.json stores NaN and infinity as text
         text = f"held-out loss {float(last):.4g} (untrained: {float(first):.4g})"
+        text += _validation_notes(summary.get("validation") or {})
     if summary["training_steps"]:
         yield "validation", text
     if scores := summary.get("baselines"):
         baselines = {name: float(value) for name, value in scores["baselines"].items()}
-        yield "baselines", verdict(scores["metric"], float(scores["value"]), baselines, None)
+        metric = scores["metric"]
+        if "samples" in scores:
+            metric += f" on {_count(scores['samples'], 'sample')}"
+        yield "baselines", verdict(metric, float(scores["value"]), baselines, None)
     if best := summary.get("best"):
         criterion = best.get("criterion", "loss")
         text = f"step {best['step']}, {criterion} {float(best['loss']):.4g}"
         yield "best", f"{text}; evaluation and export use it"
+
+
+def _validation_notes(facts: Mapping[str, Any]) -> str:
+    """Return the number of samples, and the reasons to distrust their loss."""
+    lines = [f" on {_count(facts['samples'], 'sample')}" if facts else ""]
+    if repeated := facts.get("in_training_data"):
+        lines.append(f"{repeated} of them are identical to training data")
+    elif facts.get("between_training_outputs"):
+        lines.append("optimistic: they lie between training outputs; see validation.data")
+    if facts.get("units_moved"):
+        lines.append(
+            "the normalisation moved, and with it the units of this loss; see the baselines"
+        )
+    return "\n".join(lines)
 
 
 def _data(summary: Summary) -> Rows:

@@ -74,7 +74,8 @@ class TransformsConfig(ConfigSection):
     normaliser: PlugIn | None = Field(
         None,
         description="Normaliser plug-in that scales samples for training. With field "
-        "transforms, the default is a `ChannelNormaliser`, and `null` keeps the raw values.",
+        "transforms, the default is a `ChannelNormaliser`, and `null` keeps the raw values. "
+        "Settings without `use`, such as `{raw: [target]}`, apply to that default.",
     )
     prefetch: Count = Field(
         4,
@@ -189,6 +190,11 @@ class ReplayConfig(ConfigSection):
     )
     batch_size: Annotated[int, Field(ge=1, le=MAX_SIZE)] = Field(
         8, description="Samples per micro-batch, that is, per learner and training step."
+    )
+    augment: list[PlugIn] = Field(
+        [],
+        description="[Random transforms](fields.md#random-transforms), such as `Patch`, that are "
+        "drawn anew each time that a sample is used.",
     )
     replay_fraction: Annotated[float, Field(ge=0, le=1)] = Field(
         0.5,

@@ -19,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from workflow import plugins
+from workflow.cell_weights import CellWeights
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.snapshot import SnapshotWriter
@@ -33,6 +35,8 @@ from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.ingest import chain as chains
+from workflow.ingest.trained_chain import may_augment
+from workflow.model_abilities import ModelAttributes
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import TURN_S, Dispatcher, DriverContext, RestartBudget
@@ -49,6 +53,7 @@ from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
 from workflow.training.validation.fixed_set import FixedSet
+from workflow.training.validation.neighbours import ReplaySearch
 from workflow.training.validation.previews import predicted_fields
 from workflow.training.validation.validator import Validator
 from workflow.types import StreamState
@@ -59,6 +64,7 @@ from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
+STEP = "transforms.fields:autoregressive_stage"  # loaded by name, like a plug-in
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
@@ -98,6 +104,9 @@ class BaseRun(ABC):
             fields=predicted_fields(plan.chain, plan.model),
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
+            frames=step.history if (step := plugins.load(STEP, "transforms")(plan.chain)) else 0,
+            batch_size=replay.batch_size,
+            cut=plan.cut,
         )
         self._fixed_set: FixedSet | None = None
         self._pretrained: PretrainedCheck | None = None
@@ -153,7 +162,7 @@ class BaseRun(ABC):
         try:
             if self.config.validation.data:  # before a simulation has to wait for it
                 self._stop.waiting = True
-                self._fixed_set = FixedSet(self.config, self.plan.chain)
+                self._fixed_set = FixedSet(self.config, self.plan.chain, self.plan.cut)
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
             if self.config.cluster.address is not None:
                 self._stop.waiting = True
@@ -286,6 +295,7 @@ class BaseRun(ABC):
             prepare=config.replay.prefetch,
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
+            on_insert=self.validator.trained.add,
             capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
             checkpointed=partial(resume.newest_replay_state, executor, self.folder),
         )
@@ -293,6 +303,15 @@ class BaseRun(ABC):
         self._fix_validation_samples()
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
+        baselines = self.validator.baselines
+        baselines.weights = self._cell_weights
+        baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
+
+    def _cell_weights(self) -> CellWeights:
+        chain = self.plan.chain
+        target = ModelAttributes(self.plan.model).target
+        contract = self.ingest.in_flight.contract()
+        return CellWeights.declared(contract, chain, target, placed=not may_augment(chain))
 
     def _fix_validation_samples(self) -> None:
         if self._fixed_set is not None:

@@ -191,8 +191,9 @@ class Run(BaseRun):
         if self._telemetry is not None:
             self._telemetry.turn()
         if self.training.settled():
-            self._validate(self.training.steps)
             assert self.checkpointer is not None
+            if not self.checkpointer.due():  # score the statistics that the checkpoint gets
+                self._validate(self.training.steps)
             if not self.checkpointer.compares():  # a comparison may call them itself
                 self.callbacks.watch(self.training.steps, self.feed.moments)
         if self._heartbeat.due():

@@ -107,6 +107,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "loss_first": losses.get("first", {}).get("total"),
         "loss_last": losses.get("last", {}).get("total"),
         "losses": losses,
+        "validation": run.validator.facts(),
         "baselines": run.validator.baselines.latest,
         "forgetting": {
             **run.validator.matrix.as_dict(),

@@ -4,22 +4,41 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from workflow.errors import CheckpointError, ConfigError
+from workflow.fingerprints import TRAINED, TrainedFrames
+from workflow.protocols import Normaliser
 from workflow.state.checkpoint import read_samples
 from workflow.stored import fetched, is_intact
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.types import Array, Box, Sample
 
 
-def stored_held_out_samples(checkpoint: Path) -> list[Sample]:
-    """Return the intact validation samples, oldest first, without reading large arrays."""
-    windows = HeldOutWindows(windows=1, keep=1, normaliser=None)
+def held_out_windows(
+    checkpoint: Path, *, normaliser: Normaliser | None = None, **options: Any
+) -> HeldOutWindows:
+    """Return the intact validation samples by window; for the options, see `HeldOutWindows`."""
+    windows = HeldOutWindows(windows=1, keep=1, normaliser=normaliser, **options)
     if state := _under("held_out/", read_samples(checkpoint)):
         windows.load_state(state)
-    return windows.samples()
+    return windows
+
+
+def stored_held_out_samples(checkpoint: Path) -> list[Sample]:
+    """Return the intact validation samples, oldest first, without reading large arrays."""
+    return held_out_windows(checkpoint).samples()
+
+
+def trained_frames(checkpoint: Path) -> TrainedFrames:
+    """Return what recognises the training samples. It knows none for an older checkpoint."""
+    frames = TrainedFrames()
+    with suppress(CheckpointError, KeyError):
+        frames.load_state(read_samples(checkpoint)[f"held_out/{TRAINED}"])
+    return frames
 
 
 def held_out_samples(checkpoint: Path) -> list[Sample]:

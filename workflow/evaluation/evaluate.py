@@ -18,6 +18,7 @@ from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.evaluation.trained import TrainedRun, find_trained_run, load_export
+from workflow.evaluation.validation_loss import validation_losses
 from workflow.ingest.offline import each_frame
 from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.unseen_data import find_simulations, read_simulations
@@ -141,6 +142,8 @@ def evaluate(
         )
     on = ", ".join(map(str, data)) or "its validation samples"
     screen.print(f"{trained.checkpoint}: training step {surrogate.about.get('step')}, on {on}")
+    if not data and (losses := validation_losses(trained, surrogate)) is not None:
+        screen.print(f"held-out loss {losses.mean()['total']:.4g} on {losses.count} samples")
     if fields:
         evaluate_fields(
             trained,
@@ -164,7 +167,8 @@ def evaluate(
             seeds = (config.seed, config.seed + 1)
             samples, again = make_samples(data, trained, screen, seeds=seeds)
         else:
-            samples, again = held_out_samples(trained.checkpoint), []
+            samples, again = held_out_samples(trained.validated), []
+        trained.warn_of_overlap([sample.fingerprint for sample in samples], is_test=bool(data))
         training: Sequence[Sample] = ()
         if trained_on:  # validation samples are augmented, so the baselines' data must be too
             (training,) = make_samples(

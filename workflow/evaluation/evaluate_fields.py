@@ -12,11 +12,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow import plugins
+from workflow.cell_weights import CellWeights
+from workflow.config.loader import Config
 from workflow.context_arrays import without_context
 from workflow.contract import DataContract
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.evaluation.trained import TrainedRun
+from workflow.field_scores import levels_differ
 from workflow.ingest import chain as chains
 from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.trained_chain import for_trained_model, may_augment
@@ -31,6 +34,7 @@ from workflow.model_abilities import (
 )
 from workflow.protocols import Transform
 from workflow.stored import fetched
+from workflow.training.validation.field_comparison import warn_of_shared_scale
 from workflow.types import Array, Sample
 from workflow.utils.progress import Progress
 from workflow.windows import Instant, TimeWindows
@@ -51,6 +55,7 @@ class _Step(NamedTuple):
     trajectory: Hashable
     position: int
     scored: bool
+    sample: Sample
 
 
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
@@ -81,18 +86,19 @@ def evaluate_fields(
     windows = pipeline().windows
     maker = next(stage for stage in chain if target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
-    contracts = [contract]  # of the model, and then of each series
+    contracts = [lambda: contract]  # of the model, and then of each series
     steps: Iterable[_Step]
     if simulations is None:
-        samples = _validation_samples(trained.checkpoint)
-        steps = list(_place(samples, windows, apart=may_augment(chain)))
+        samples = _validation_samples(trained.validated)
+        apart = may_augment(chain) or bool(config.replay.augment)
+        steps = list(_place(samples, windows, apart=apart))
         horizon = horizon or _reach(steps)
     else:
         steps = _steps_of(simulations, pipeline, contracts)
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
     by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
-    if by_loss.is_needed(fetched(first.arrays)):
+    if ModelAttributes(surrogate.model).predicts_logits or by_loss.is_needed(fetched(first.arrays)):
         _evaluate_losses(by_loss, steps, folder, screen)
         return
     predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
@@ -105,17 +111,32 @@ def evaluate_fields(
         interpolate=simulations is None and _is_unforced(chain, windows),
     )
     counts = Counter[Hashable]()
+    fingerprints = []
+    weights = CellWeights()
+    placed = simulations is not None or not may_augment(chain)
     with screen:
         for step in steps:
+            if step.simulation not in counts:
+                weights = CellWeights.declared(contracts[-1](), chain, target, placed=placed)
             arrays = fetched(without_context(step.arrays))
-            evaluation.add(arrays, step.trajectory, step.position, scored=step.scored)
+            cells = weights.of(step.sample.box, arrays, target)
+            evaluation.add(arrays, step.trajectory, step.position, scored=step.scored, cells=cells)
             counts[step.simulation] += step.scored
+            fingerprints += [step.sample.fingerprint] * step.scored
             screen.turn(lambda: f"{counts.total()} samples evaluated")
+    repeated = trained.warn_of_overlap(fingerprints, is_test=simulations is not None)
+    if cells.by_level and any(map(levels_differ, arrays[target])):
+        warn_of_shared_scale(weights.levels)
     if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
-        names = [channel.label for channel in contracts[-1].channels(names)]
+        names = [channel.label for channel in contracts[-1]().channels(names)]
     results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}
-    kept = " that validation.max_samples has kept" if simulations is None else ""
+    results |= {"cells": weights.describe(cells), "in_training_data": repeated}
+    kept = f" that {_limit(trained.config)} has kept" if simulations is None else ""
     screen.print(f"{counts.total()} samples{kept}, from {len(counts)} simulation(s)")
+    if simulations is None and not (config.validation.data or first.sample.member):
+        screen.print("They lie between training outputs, so the scores are optimistic; see --on.")
+    if results["cells"]:
+        screen.print(f"Scores are {results['cells']}.")
     screen.print(evaluation.text(results))
     if windows and windows.history and not history:
         screen.print(
@@ -133,6 +154,15 @@ def evaluate_fields(
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
 
 
+def _limit(config: Config) -> str:
+    """Name the keys that limit the number of validation samples."""
+    validation = config.validation
+    by_samples = f"validation.max_samples={validation.max_samples}"
+    if validation.data:
+        return by_samples
+    return f"validation.windows={validation.windows} with {by_samples}"
+
+
 def _evaluate_losses(
     evaluation: Any, steps: Iterable[_Step], folder: Path, screen: Progress
 ) -> None:
@@ -142,7 +172,7 @@ def _evaluate_losses(
             screen.turn(f"{count} samples evaluated".format)
     folder.mkdir(parents=True)
     screen.print(evaluation.write(folder))
-    screen.print("No VRMSE, rollout or plot: the output has another shape than the target.")
+    screen.print("No VRMSE, rollout or plot: only the loss can compare the output with the target.")
     screen.print(f"written: {folder / 'losses.json'}")
 
 
@@ -169,14 +199,16 @@ def _validation_samples(checkpoint: Path) -> list[Sample]:
 
 
 def _steps_of(
-    simulations: Iterable[Simulation], make: Callable[..., Pipeline], contracts: list[DataContract]
+    simulations: Iterable[Simulation],
+    make: Callable[..., Pipeline],
+    contracts: list[Callable[[], DataContract]],
 ) -> Iterator[_Step]:
-    """Yield the steps of each series, and then add its contract to the list."""
+    """Yield the steps of each series, after adding what returns its contract to the list."""
     for i, series in enumerate(simulations):
         pipeline = make(where=series.path)
+        contracts.append(pipeline.own_contract)
         for step in _place(series.samples(pipeline), pipeline.windows):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))
-        contracts.append(pipeline.contract)
 
 
 def _place(
@@ -204,7 +236,7 @@ def _place(
                 reached[trajectory] = position
                 unseen = sample.member is not None or i == steps - 1
                 arrays = single_step(sample.arrays, history, i)
-                yield _Step(arrays, simulation, trajectory, position, unseen)
+                yield _Step(arrays, simulation, trajectory, position, unseen, sample)
 
 
 def _outputs_between(earlier: Sample, later: Sample, windows: TimeWindows) -> int:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -14,8 +16,9 @@ from workflow.contract import DataContract
 from workflow.driver.planning.adapters import build_chain
 from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.pretrained import with_fields
-from workflow.errors import ConfigError
-from workflow.evaluation.checkpoint_samples import replay_samples
+from workflow.errors import CheckpointError, ConfigError
+from workflow.evaluation.checkpoint_samples import replay_samples, trained_frames
+from workflow.fingerprints import overlap_warning
 from workflow.ingest.unseen_data import source_config
 from workflow.model_abilities import network_seed
 from workflow.protocols import Transform
@@ -26,11 +29,14 @@ from workflow.state.checkpoint import (
     read_checkpoint,
     read_metadata,
     read_newest_valid,
+    read_samples,
 )
 from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.source_facts import layout_overrides, source_facts
 from workflow.transform_abilities import augments, supports
 from workflow.types import Sample
+
+log = logging.getLogger(__name__)
 
 SURROGATE = "learners.evaluation.fields:make_surrogate"  # loaded by name, like plug-ins
 VERIFY = "learners.inference.self_check:verify"
@@ -45,10 +51,24 @@ class ReflectsColumns(Transform, Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainedRun:
-    """A checkpoint and the config of its run."""
+    """A checkpoint and the config of its run. `newest` is a later one, if that was not chosen."""
 
     checkpoint: Path
     config: Config
+    newest: Path | None = None
+
+    @property
+    def validated(self) -> Path:
+        """The checkpoint whose validation samples to use: those of the run's final block."""
+        return self.newest or self.checkpoint
+
+    def warn_of_overlap(self, fingerprints: Sequence[int], *, is_test: bool) -> int:
+        """Warn if samples with these fingerprints were trained on, and return how many."""
+        repeated = trained_frames(self.checkpoint).count(fingerprints)
+        if repeated:
+            kind = "test" if is_test else "validation"
+            log.warning("%s", overlap_warning(repeated, len(fingerprints), kind))
+        return repeated
 
     @property
     def folder(self) -> Path:
@@ -126,6 +146,9 @@ class ExportedModel(TrainedRun):
     def replay_samples(self) -> list[Sample]:
         return []
 
+    def warn_of_overlap(self, fingerprints: Sequence[int], *, is_test: bool) -> int:
+        return 0  # an export does not know its training samples
+
     @property
     def stages(self) -> tuple[Transform, ...]:
         return tuple(self.predictor.chain())
@@ -143,7 +166,11 @@ def find_trained_run(path: Path) -> TrainedRun:
             "in their run folder, or copy config.yaml with them."
         )
     as_trained = layout_overrides(read_metadata(checkpoint))
-    return TrainedRun(checkpoint=checkpoint, config=read_config(config, as_trained))
+    newest = None
+    if best_or_all(path) != path:
+        with suppress(CheckpointError):
+            newest = read_newest_valid(path, lambda found: (found, read_samples(found)))[0]
+    return TrainedRun(checkpoint=checkpoint, config=read_config(config, as_trained), newest=newest)
 
 
 def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:

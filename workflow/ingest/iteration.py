@@ -46,6 +46,7 @@ class InFlightIteration:
     first_keys: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
     made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
     moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
+    fingerprints: dict[Key, int] = field(default_factory=dict)
     copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
     secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
     assigned_at: float = field(default_factory=lambda: time.monotonic())
@@ -98,6 +99,7 @@ class InFlightIteration:
         """Add the samples of one call, in an order that does not depend on the readers' speed."""
         self.made += result.made
         self.moments |= result.moments
+        self.fingerprints |= result.fingerprints
         place = bisect(self.first_keys, result.made[0])
         self.first_keys.insert(place, result.made[0])
         self.packs.insert(place, pack)

@@ -89,6 +89,7 @@ class SampleResult:
     made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
     dropped: list[Dropped] = field(default_factory=list)
     moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)  # of training samples
+    fingerprints: dict[Key, int] = field(default_factory=dict)  # of the frames that were read
     kept_bytes: int = 0  # the size of the samples
     compute_s: float = 0.0
     stored: Packs | None = None  # the samples themselves, if their arrays are in slots

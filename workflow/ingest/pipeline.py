@@ -12,6 +12,7 @@ import copy
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from workflow.contract import DataContract
 from workflow.errors import ConfigError, DataError
@@ -81,6 +82,7 @@ class Pipeline:
         self._describer = FrameDescriber(self._chains.shared)
         self._check = ContractCheck(self._chains.shared, contract, self._where)
         self._has_begun = False
+        self._latest = DataContract()
         self.drops = DropReport()
         self.windows = chains.time_windows(self._chains.shared)
         if self.windows is not None and contract is not None:
@@ -91,6 +93,11 @@ class Pipeline:
         """The given contract, with what the frames have added to it."""
         contract = self._check.contract
         return contract.including(self.windows.contract()) if self.windows else contract
+
+    def own_contract(self) -> DataContract:
+        """Return the contract with the grid of the latest frame, which may be another region."""
+        contract = self.contract
+        return replace(contract, dimensions={**contract.dimensions, **self._latest.dimensions})
 
     def with_seed(self, seed: int) -> Pipeline:
         """Return a copy of an unused pipeline for other draws, which repeats no warning."""
@@ -106,7 +113,8 @@ class Pipeline:
             frame = with_known_detectors(frame, self._chains.shared, self._model)
         first = not frame.member.step if frame.member else not self._has_begun
         self._has_begun = True
-        refusal = self._check.refusal(self._describer.describe(frame), first=first)
+        self._latest = self._describer.describe(frame)
+        refusal = self._check.refusal(self._latest, first=first)
         if refusal and self._model is not None:
             raise ConfigError(f"{self._where}{refusal}. Use data like that of the training.")
         return Dropped(key=frame.key, by="contract", reason=refusal) if refusal else frame

@@ -300,6 +300,7 @@ class TransformActor:
                 continue
             key = made.key
             result.made.append(key)
+            result.fingerprints[key] = made.fingerprint
             if isinstance(made, Frame):  # the driver adds it to its time window; see `ordered`
                 packs[-1].append(made)
                 continue
@@ -311,13 +312,14 @@ class TransformActor:
                 result.moments[key] = chains.measure(self._chain, self._normaliser, made)
             packs[request.shards[made.box.index]].append(made)
         repeated = packing.repeated_arrays(self._chain)
-        values = packing.pack(result, packs, request.slots, self._needs_moments, repeated)
+        measured = partial(self._needs_moments, held_out=request.held_out)
+        values = packing.pack(result, packs, request.slots, measured, repeated)
         result.compute_s = time.monotonic() - began
         return values
 
-    def _needs_moments(self, name: str, array: Array) -> bool:
-        """Return whether the driver needs an array's moments to measure its time windows."""
-        outputs = self._window_outputs
+    def _needs_moments(self, name: str, array: Array, *, held_out: bool) -> bool:
+        """Return whether the driver needs an array's moments, for a time window or a score."""
+        outputs = set(chains.output_shapes(self._chain)) if held_out else self._window_outputs
         if not name.startswith(STACKED):  # a stacked array can become part of any output
             outputs = outputs & {name}
         return any(by_channel(self._normaliser, output, array.ndim) for output in outputs)

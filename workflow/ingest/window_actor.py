@@ -16,6 +16,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest import packing
 from workflow.ingest.messages import Packs, SampleResult
 from workflow.protocols import Normaliser, Transform
+from workflow.recipes import by_channel
 from workflow.types import Array, Dropped, Frame, Sample
 
 
@@ -71,7 +72,11 @@ class WindowActor:
                 made = _share_unchanged(made, frame, fetched)
             packs[shards[made.box.index]].append(made)
         result.compute_s = time.monotonic() - began
-        return packing.pack(result, packs, len(frames))
+
+        def is_scored(name: str, array: Array) -> bool:
+            return held_out and by_channel(self._normaliser, name, array.ndim)
+
+        return packing.pack(result, packs, len(frames), is_scored)
 
     def _with_needed_values(self, frame: Frame) -> Frame:
         if chains.needs_values(self._chain, self._normaliser, frame):

@@ -24,6 +24,8 @@ FAULTS = tuple(f"{process}/lost" for process in PROCESSES)
 MARKS = 500  # faults that are marked in the loss chart
 NOTES = 200  # kept from the start of a run, and as many from its end
 PICTURES = 4  # kinds of image per event name
+CHANGES = {"sample_set": "other validation samples", "units": "other units"}  # by event field
+MAX_CHANGES = 1000
 
 
 class RunOverview:
@@ -34,6 +36,7 @@ class RunOverview:
         curves: By event name, then by learner, stream or term.
         pictures: The latest event of each kind of image, by event name and image name.
         faults: The training step and a description of each process failure.
+        changes: The same for each point from which the validation loss means something else.
     """
 
     def __init__(self) -> None:
@@ -41,6 +44,8 @@ class RunOverview:
         self.curves: dict[str, dict[str, BoundedCurve]] = {}
         self.pictures: dict[str, dict[str, Event]] = {}
         self.faults: list[tuple[float, str]] = []
+        self.changes: list[tuple[float, str]] = []
+        self._validated: dict[str, float | None] = {}
         self._first_notes: list[str] = []
         self._last_notes: deque[str] = deque(maxlen=NOTES)
         self._notes = 0
@@ -82,7 +87,13 @@ class RunOverview:
         self._add(event, event.get("learner"), step_of(event), number(event.get("value")))
 
     def _held_out_loss(self, event: Event) -> None:
-        self._add(event, "held out", step_of(event), number(event.get("value")))
+        step = step_of(event)
+        self._add(event, "held out", step, number(event.get("value")))
+        now = {key: number(event.get(key)) for key in CHANGES}
+        changed = [key for key, before in self._validated.items() if now[key] != before]
+        if changed and step is not None and len(self.changes) < MAX_CHANGES:
+            self.changes.append((float(step), CHANGES[changed[0]]))
+        self._validated = now
 
     def _terms(self, event: Event) -> None:
         for term, value in numbers(event.get("terms")).items():

@@ -27,6 +27,7 @@ from workflow.state.journal import number
 from workflow.state.ledger import BoxOutcome
 from workflow.utils.credentials import hide_in_yaml
 
+LISTED_CHANGES = 20
 MOST_CONFIG = 200_000  # characters
 TITLES = {
     "density": "Density", "field": "B_z", "truth": "Phase space, held-out particles",
@@ -141,6 +142,12 @@ def _curves(overview: RunOverview) -> Iterator[str]:
         y="loss",
         marks=overview.faults,
     )
+    if overview.changes:
+        steps = ", ".join(f"{step:.0f}" for step, _ in overview.changes[-LISTED_CHANGES:])
+        yield (
+            "<p>Compare the held-out loss only between changes of its samples or units. The last "
+            f"were at steps {steps}.</p>"
+        )
     windows = _lines(overview, "forgetting/loss")
     yield _titled(
         "Loss on each held-out window of simulation time", windows, x="training step", y="loss"

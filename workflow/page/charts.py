@@ -64,6 +64,7 @@ class Chart:
         self.changed = 0
         self.best: int | None = None  # the step of the best checkpoint, which is marked
         self.interruptions: list[tuple[float, str]] = []  # the x and the label of other marks
+        self.changes: Sequence[tuple[float, str]] = ()  # see `RunOverview`
         self._breaks: deque[float] = deque(maxlen=100)  # x at which a dead run was resumed
 
     def interrupt(self, x: float) -> None:
@@ -107,6 +108,7 @@ class Chart:
             "decades": spans_decades(self.about.name, curves),
             "best": self.best,
             "interruptions": self.interruptions,
+            "changes": self.changes,
         }
 
     def _with_gaps(self, x: list[float], y: list[Any]) -> tuple[list[float], list[Any]]:

@@ -117,6 +117,7 @@ class RunComparison:
         return {
             **about,
             "interruptions": interruptions,
+            "changes": sorted(mark for chart in charts.values() for mark in chart["changes"]),
             "curves": curves,
             "decades": decades,
             "caption": caption,

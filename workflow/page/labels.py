@@ -8,7 +8,8 @@ ABOUT = (
     ChartInfo(
         name="learning/total", title="Loss", unit="", x="step",
         meaning="Training loss, averaged over the learners of each step. 'Held out' is the loss "
-        "on validation samples, which are never trained on.",
+        "on validation samples, on their own scale. Ticks on the axis mark where those samples or "
+        "the units changed; compare it only between two ticks.",
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
@@ -17,7 +18,7 @@ ABOUT = (
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
-        name="rollout/error", title="Rollout error", unit="RMSE, normalised", x="horizon",
+        name="rollout/error", title="Rollout error", unit="VRMSE", x="horizon",
         meaning="Error on held-out samples when the model is fed its own output for this many "
         "steps. Persistence keeps predicting the last true frame.",
         nothing="Not measured. Set NextStep's validation_unroll.",
@@ -44,7 +45,7 @@ ABOUT = (
         name="forgetting/windows", title="Loss by window of simulation time", unit="",
         x="step",
         meaning="Each curve is the loss on held-out samples from one window of the simulation, "
-        "labelled by iteration. A rising curve indicates forgetting.",
+        "on that window's scale and labelled by iteration. A rising curve indicates forgetting.",
         nothing="Not measured yet. Set the interval with validation.evaluate_every.",
     ),
     ChartInfo(

@@ -308,7 +308,7 @@ function draw(chart, payload, width) {
   const below = log ? points - positive : 0;
   chart.x = payload.x;
   if (odd) payload.nothing = "No value so far was a finite number.";
-  Object.assign(chart, { best: payload.best, interruptions: payload.interruptions ?? [], bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
+  Object.assign(chart, { best: payload.best, interruptions: payload.interruptions ?? [], changes: payload.changes ?? [], bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
   chart.figure.hidden = !(points || odd || payload.picture || payload.png || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(payload.picture));
   chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
@@ -353,7 +353,8 @@ function inWords(payload) {
   }
   const curves = payload.lanes ? payload.lanes : payload.curves.filter((curve) => curve.y.length).map((curve) =>
     `${curve.name} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
-  const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at step ${step}`).join("");
+  const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at step ${step}`).join("")
+    + (payload.changes?.length ? `; ${payload.changes.at(-1)[1]} from step ${payload.changes.at(-1)[0]}` : "");
   return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}${marks}`;
 }
 
@@ -448,6 +449,11 @@ function drawMarks(plot, chart) {
   pen.save();
   pen.scale(devicePixelRatio, devicePixelRatio);
   Object.assign(pen, { font: FONT, textAlign: "left", textBaseline: "top" });
+  pen.fillStyle = colour("--warn");
+  for (const [step] of chart.changes) { // short ticks, because there can be one at each validation
+    if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
+    pen.fillRect(Math.round(left + plot.valToPos(step, "x")) - 1, top + height - 8, 2, 8);
+  }
   for (const [step, words, tone = "--bad"] of marks) {
     if (step == null || step < plot.scales.x.min || step > plot.scales.x.max) continue;
     const x = left + plot.valToPos(step, "x");

@@ -70,6 +70,8 @@ def _curves(axes: Any, data: JsonObject) -> None:
             axes.plot(x, y, **{"linewidth": 6 if data.get("lanes") else 1.3, **style, **dashed})
     for step, _ in data.get("interruptions", ()):
         axes.axvline(step, color="#b3261e", linewidth=1)
+    for step, _ in data.get("changes", ()):
+        axes.axvline(step, ymax=0.03, color="#9a5b00", linewidth=1.5)
     if data.get("lanes"):
         axes.set_yticks(range(len(data["lanes"])), data["lanes"], parse_math=False)
     else:

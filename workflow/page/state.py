@@ -376,6 +376,7 @@ class PageState:
         step = step_of(event)
         for term, value in losses(event).items() if step is not None else ():
             self._add_loss(term, "held out", step or 0, value)
+        self.charts["learning/total"].changes = [*self.overview.changes]
 
     def _learning_rate(self, event: Event, t: float) -> None:
         if (step := step_of(event)) is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 from workflow.errors import ConfigError
@@ -13,8 +12,8 @@ from workflow.suggestion.pairing import pairing_settings, takes_interval
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     BEFORE_MODEL,
-    MAX_CELLS,
     STEPS,
+    replay_settings,
 )
 from workflow.windows.period import INTERVAL
 
@@ -89,18 +88,21 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     network |= {"history": 0} if steady else {}
     if extra := seen.channels(given) + len(varying):
         network["extra_channels"] = extra
+    grid: list[int] = []
     if mesh is None:
         shapes = {seen.shapes[name][0] for name in (*predicted, *given)}
-        chain = _on_grid(chain, shapes)
+        grid = [min(cells) for cells in zip(*shapes, strict=True)]
+        chain = _on_grid(chain, grid, staggered=len(shapes) > 1)
         network |= {"use": "learners.unet:UNet", "dimensions": len(shapes.pop())}
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
+    batch_size = min(8, max(2, len(source.recording.iterations) // 4))
     return TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
-        batch_size=min(8, max(2, len(source.recording.iterations) // 4)),
+        **replay_settings(grid, seen.channels(predicted), batch_size),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         predict_change=flow(not steady),
@@ -108,14 +110,9 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     )
 
 
-def _on_grid(stages: list[Stage], shapes: set[tuple[int, ...]]) -> list[Stage]:
-    """Add the stages that give all fields one grid of a manageable size."""
-    grid = [min(cells) for cells in zip(*shapes, strict=True)]
+def _on_grid(stages: list[Stage], grid: list[int], *, staggered: bool) -> list[Stage]:
+    """Add the stages that give all fields one grid."""
     chain: list[Stage] = [{"use": "transforms.fields:Assemble"}]
-    if len(shapes) > 1:  # staggered fields
+    if staggered:
         chain.append({"use": "transforms.fields:Crop", "region": [[0, cells] for cells in grid]})
-    chain += stages
-    if math.prod(grid) > MAX_CELLS:
-        size = [min(cells, round(MAX_CELLS ** (1 / len(grid)))) for cells in grid]
-        chain.append({"use": "transforms.fields:Patch", "size": size})
-    return chain
+    return chain + stages

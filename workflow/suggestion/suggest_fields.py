@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Sequence
 from contextlib import closing
+from typing import Any
 
 from workflow import plugins, streams
+from workflow.config.schema import ReplayConfig
 from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
@@ -17,6 +20,10 @@ from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
+BATCHES = 4  # per sample
+COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
+REPLAY_BYTES = 2**32  # that the whole outputs in the reservoir may take
+MIN_RESERVOIR = 8
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
 validation: {{keep_best: true}}
@@ -24,7 +31,7 @@ validation: {{keep_best: true}}
 replay:
   batch_size: {batch_size}
   replay_fraction: 0.9
-  batches_per_sample: 4
+  batches_per_sample: {batches}{patches}
   stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
 
 learners:
@@ -51,7 +58,7 @@ transforms:                 # meshes in this source: {meshes}
   count: 1
   chain:
     - {{use: "transforms.fields:Assemble"}}   # one sample of the whole domain per output
-    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{interval}{patch}
+    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{interval}
 
 """
 INTERVAL_STAGE = (
@@ -84,8 +91,6 @@ def suggest_field_config(source: Inventory) -> str:
         )
     options = {"given": [*static], **pairing_settings(source, [*channels], unroll=True)}
     extra = sum(static.values()) + takes_interval(options)
-    size = [min(cells, round(MAX_CELLS ** (1 / len(grid)))) for cells in grid]
-    patch = f'\n    - {{use: "transforms.fields:Patch", size: {size}}}'
     return TEMPLATE.format(
         contact=json.dumps(str(source.path).replace("$", "$$"), ensure_ascii=False),
         follow=json.dumps(not source.recording.finished),
@@ -96,12 +101,28 @@ def suggest_field_config(source: Inventory) -> str:
         ),
         extra=f", extra_channels: {extra}" if extra else "",
         interval=INTERVAL_STAGE if takes_interval(options) else "",
-        patch=patch if math.prod(grid) > MAX_CELLS else "",
-        batch_size=min(8, max(2, len(numbers) // 2)),
+        **replay_settings(grid, sum(channels.values()), min(8, max(2, len(numbers) // 2))),
         channels=sum(channels.values()),
         dimensions=len(grid),
         after_end=STEPS,
     )
+
+
+def replay_settings(grid: Sequence[int], channels: int, batch_size: int) -> dict[str, Any]:
+    """Return the values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
+    settings = {"batch_size": batch_size, "batches": BATCHES, "patches": ""}
+    cells = math.prod(grid)
+    if cells <= MAX_CELLS:
+        return settings
+    size = [min(length, round(MAX_CELLS ** (1 / len(grid)))) for length in grid]
+    patches = math.ceil(COVERINGS * cells / math.prod(size))
+    lines = [f'augment: [{{use: "transforms.fields:Patch", size: {size}}}]   # anew at each use']
+    if (outputs := REPLAY_BYTES // (4 * channels * cells)) < ReplayConfig().reservoir:
+        lines.append(f"reservoir: {max(MIN_RESERVOIR, outputs)}   # it holds whole outputs")
+    return settings | {
+        "batches": max(BATCHES, math.ceil(patches / batch_size)),
+        "patches": "".join(f"\n  {line}" for line in lines),
+    }
 
 
 def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[int, ...], list[int]]:

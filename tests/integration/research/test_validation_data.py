@@ -31,7 +31,8 @@ def test_the_curve_is_the_loss_on_the_whole_set_and_nothing_is_held_out(file, so
     assert (summary["held_out_samples"], summary["samples"]) == (0, 11 if source else 21)
     frames = frames[79 - len(kept()) :, None]  # without a time step, the first pair is not used
     assert len(frames) >= 79
-    loss = kit.exported().losses({"input": frames[:-1], "target": frames[1:]})["total"]
+    errors = kit.exported().predict({"input": frames[:-1]})["target"] - frames[1:]
+    loss = np.square(errors).mean() / frames[1:].reshape(len(errors), -1).var(axis=1).mean()
     assert events("learner/heldout_loss")[-1]["value"] == pytest.approx(loss, rel=1e-4)
     assert kit.evaluated("run")["samples"] == len(kept())
 

@@ -230,14 +230,14 @@ def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
     )
     model = SpectrumInversion(spectra={"light": 2}, autoencoder=SMALL)
     found = judged(model, samples, again=again, training=training())
-    assert len(found.rows) == 40 * 8
+    assert len(found.rows) == 40 * 9
     whole = {row["of"]: row for row in by_region(found.rows) if row["region"] == "all"}
     best = sorted(whole, key=lambda who: whole[who]["w1_x"])[:2]
     assert best == ["one Gaussian", "the box itself, drawn again"]  # the clouds are Gaussian
     assert ["LOSES" in line for line in found.verdicts()] == [True] * 3
     assert whole["linear model"]["spectrum_square"] < 0.1 < whole["model"]["spectrum_square"]
     times = by_time(found.rows)
-    assert [row["iterations"] for row in times[::8]] == [f"{i} to {i}" for i in range(5)]
+    assert [row["iterations"] for row in times[::9]] == [f"{i} to {i}" for i in range(5)]
     assert "| nearest training sample" in markdown(times)
     crps = {scores["of"]: scores["crps_x"] for scores in found.inversion()}
     assert crps["linear model"] < crps["nearest training sample"] < 0.1 < crps["model"]

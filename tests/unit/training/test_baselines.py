@@ -9,19 +9,21 @@ import pytest
 from transforms.normalise import RunningNormaliser
 from workflow.scores import crps
 from workflow.training.validation.baselines import make_comparison
+from workflow.training.validation.neighbours import neighbour_score
 from workflow.training.validation.scoring import Normalisation
 from workflow.types import Box, Sample
 
 METHOD = object  # any callable: a comparison calls only the learner
 
 
-def compare(model, **arrays):
+def compare(model, frames=0, **arrays):
     box, normaliser, moments = Box(index=0, offset=(0,), extent=(1,)), RunningNormaliser(), {}
     rows = [dict(zip(arrays, row, strict=True)) for row in zip(*arrays.values(), strict=True)]
     samples = [Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=row) for row in rows]
     for sample in samples:
         moments = normaliser.merge(moments, normaliser.measure(sample))
-    return make_comparison(SimpleNamespace(**model), samples, Normalisation(normaliser, moments))
+    normalisation = Normalisation(normaliser, moments)
+    return make_comparison(SimpleNamespace(**model), samples, normalisation, frames=frames)
 
 
 def normal(*shape, seed=0):
@@ -57,12 +59,23 @@ def test_a_perfect_posterior_scores_the_floor():
 
 def test_persistence_is_not_helped_by_the_normalisation_of_the_input():
     model, field = {"inputs": ("input",), "target": "target"}, normal(4, 1, 8, 8)
-    found = compare(model, input=field + 0.1, target=field)
+    found = compare(model, 1, input=field + 0.1, target=field)
     result = found.apply(lambda arrays: {"target": arrays["target"] + 0.5})
-    assert result.baselines == pytest.approx({"persistence": 0.1 / field.std(), "mean": 1})
-    assert (result.value, result.beaten_by) == (pytest.approx(0.5), ["persistence"])
-    other = compare(model, input=normal(4, 2), target=field)
+    unit = np.mean(1 / field.std(axis=(2, 3)))
+    assert result.baselines == pytest.approx({"persistence": 0.1 * unit, "mean": 1})
+    assert result.value == pytest.approx(0.5 * field.std() * unit)
+    assert result.beaten_by == ["persistence"]
+    other = compare(model, input=field + 0.1, target=field)
     assert list(other.apply(dict).baselines) == ["mean"]
+
+
+def test_single_numbers_get_their_error_in_physical_units():
+    values = 7 * normal(5, 1)
+    found = compare({"inputs": ("input",), "target": "target"}, input=values, target=values)
+    result = found.apply(lambda arrays: {"target": arrays["target"] + 0.5})
+    assert (result.metric, result.samples) == ("RMSE of target", 5)
+    assert result.value == pytest.approx(0.5 * values.std())
+    assert result.baselines == pytest.approx({"mean": values.std()})
 
 
 def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
@@ -74,12 +87,12 @@ def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
     assert "The model LOSES to" in capsys.readouterr().out
 
 
-def test_persistence_uses_the_latest_frame_of_a_history(monkeypatch):
-    monkeypatch.setattr(RunningNormaliser, "history", 2, raising=False)
+def test_persistence_uses_the_latest_frame_of_a_history():
     field = normal(4, 1, 8)
     stacked = np.concatenate([field + 5, field + 0.1, 0 * field], axis=1)
-    found = compare({"inputs": ("input",), "target": "target"}, input=stacked, target=field)
-    assert found.apply(dict).baselines["persistence"] == pytest.approx(0.1 / field.std())
+    found = compare({"inputs": ("input",), "target": "target"}, 2, input=stacked, target=field)
+    expected = np.mean(0.1 / field.std(axis=2))
+    assert found.apply(dict).baselines["persistence"] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
@@ -101,4 +114,8 @@ def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     found = compare(model, u=clouds, light=flows)
     result = found.apply(lambda arrays: {"clouds": arrays["u"]})
     assert result.metric == "CRPS of u[2]"
-    assert result.baselines["nearest spectrum"] == pytest.approx((1 + 1 + 4) / 3)
+    shards = [{"data/u": clouds[[i]] + 0.25, "data/light": flows[[i]]} for i in range(3)]
+    searched = [*map(found.search(), [*shards, {}])]
+    assert neighbour_score(searched[:1]) == {"nearest spectrum": (0.25 + 0.75 + 4.75) / 3}
+    # Two neighbours enclose each flow but the lowest, which gives them no error.
+    assert neighbour_score(searched) == {"nearest spectrum": pytest.approx(0.25 / 3)}

@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 
+from workflow.cell_weights import CellWeights
 from workflow.training.validation.rollouts import make_rollout
 from workflow.training.validation.scoring import Normalisation
 from workflow.types import Box, Sample
@@ -23,7 +24,7 @@ def rollout(history=2, steps=STEPS, hole=False):
     }
     box = Box(index=0, offset=(0,), extent=(6,), host="", particles={})
     sample = Sample(stream="s", iteration=9, time_s=0.0, box=box, arrays=arrays)
-    return make_rollout([sample] * 20, Normalisation(None, {}), history)
+    return make_rollout([sample] * 20, Normalisation(None, {}), history, CellWeights())
 
 
 @pytest.mark.parametrize("hole", [False, True])
@@ -35,9 +36,11 @@ def test_the_error_of_each_step_accumulates(history, hole):
         forcing.append(arrays["input"][0, -1, 0])
         return {"target": np.nan_to_num(arrays["input"][:, -2:-1]) + 1.25}
 
-    errors = rollout(history, hole=hole).apply(predict)
-    assert errors.model == pytest.approx([0.25, 0.5, 0.75, 1.0], rel=1e-5)
-    assert errors.persistence == pytest.approx([1, 2, 3, 4], rel=1e-5)
+    request = rollout(history, hole=hole)
+    errors = request.apply(predict)
+    steps = np.arange(1, 5) / np.nanstd(request.samples[0]["input"][0])
+    assert errors.model == pytest.approx(0.25 * steps, rel=1e-5)
+    assert errors.persistence == pytest.approx(steps, rel=1e-5)
     assert forcing == [0, 1, 2, 3]
 
 

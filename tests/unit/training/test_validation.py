@@ -87,6 +87,15 @@ def test_the_driver_sends_raw_samples_in_few_calls(count):
     assert events["validation/rollout"]["model"] == [0, 0]
 
 
+def test_a_learner_plug_in_gets_parts_of_the_batch_size():
+    validator = Validator(ValidationConfig(), Learner, normaliser=None, journal=None, batch_size=3)
+    box = Box(index=0, offset=(0, 0), extent=(4, 4))
+    sample = Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=unrolled(0))
+    validator.windows.fix([sample] * 7)
+    parts = validator.full_request({}).windows().values()
+    assert [len(arrays["target"]) for arrays in parts] == [3, 3, 1]
+
+
 @pytest.mark.parametrize("history", [0, 1])
 def test_step_shapes_are_those_of_a_single_step(history):
     arrays = unrolled(0) | {"time": np.zeros((2, 1)), "static": np.zeros(5)}

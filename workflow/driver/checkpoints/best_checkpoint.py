@@ -1,8 +1,8 @@
 """Find the checkpoint with the lowest validation loss, and stop when it no longer improves.
 
-The validation samples and the normalisation change while a stream runs, so losses from different
-times cannot be compared. Each new checkpoint is instead compared with the best weights so far on
-the same arrays.
+The validation samples change while a stream runs, so each new checkpoint is compared with the best
+one so far on the same samples. Each has its own statistics. If a model's loss is in their units,
+and those have drifted, its score in the comparison with the baselines decides instead.
 
 A run that is stopped also compares its last weights. If it is resumed, it continues from the
 ranking before that, so that it ends like a run that was never stopped.
@@ -61,6 +61,8 @@ class BestCheckpoint:
         self._criterion = run.config.validation.criterion
         self._state: Mapping[str, Array] | None = None
         self._moments: Mapping[str, Array] = {}
+        self._has_drifted = False  # whether the statistics of the compared weights differ
+        self._has_warned = False
         self._is_measured = False  # since the run started, so with its data and its criterion
         if self.ranking:
             try:
@@ -94,12 +96,54 @@ class BestCheckpoint:
         if self.ranking is None:
             return calls
         state = run.executor.keep(self._state)
-        calls["best"] = validate(windows, state)
+        calls["best"] = validate(
+            run.executor.keep(run.validator.full_request(self._moments)), state
+        )
+        self._has_drifted = run.validator.have_drifted(self._moments, run.feed.moments)
+        if self._has_drifted and not (self._criterion or run.validator.has_scale):
+            calls |= self._request_scores(learner, state)
         # Callbacks see physical units, so on a fixed set their numbers stay valid.
         if asks_callbacks and not (self._is_measured and run.validator.windows.is_fixed):
             step = self.ranking.step
             calls["best numbers"] = run.callbacks.repeat(learner, step, self._moments, state)
         return calls
+
+    def _request_scores(self, learner: ActorHandle, best: Any) -> dict[str, ActorFuture]:
+        """Ask for the "new score" and the "best score" in physical units, if the model has one."""
+        run = self._run
+        validator = run.validator
+        calls = {}
+        for name, moments, state in (
+            ("new", run.feed.moments, ()),
+            ("best", self._moments, [best]),
+        ):
+            normalisation = validator.normalisation(moments)
+            asked = validator.baselines.request(validator.windows, normalisation, complete=True)
+            if asked is None or not validator.baselines.takes_state(asked):
+                return {}
+            request = run.executor.keep(asked)
+            calls[f"{name} score"] = run.learners.validate(
+                learner, asked.method, request, *state, kind="all scores"
+            )
+        return calls
+
+    def _comparable(
+        self, results: Mapping[str, Any], new: float, best: float
+    ) -> tuple[float, float]:
+        """Return two numbers on one scale, for the new and the best weights."""
+        is_loss = (self._criterion or "total") in results["new"].mean()
+        if not (self._has_drifted and is_loss) or results["new"].own_scale:
+            return new, best
+        if results.get("new score") and results.get("best score"):
+            return results["new score"].value, results["best score"].value
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "validation.keep_best compares losses in different units, because the "
+                "normalisation has moved. Set transforms.normaliser.freeze_after, or name a "
+                "callback's number in validation.criterion."
+            )
+        return new, best
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
         """Return the ranking after a completed `request`, without adopting it."""
@@ -123,7 +167,8 @@ class BestCheckpoint:
         new = numbers[criterion]
         best = _numbers(results, "best").get(criterion, old.loss) if old else math.nan
         ranking = partial(Ranking, compared=step, criterion=self._criterion)
-        if math.isfinite(new) and not (math.isfinite(best) and best <= new):
+        own, rival = self._comparable(results, new, best) if old else (new, best)
+        if math.isfinite(new) and not (math.isfinite(best) and rival <= own):
             return ranking(step=step, loss=new, stale=0)
         if old is None:
             return None

@@ -256,6 +256,8 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
     layout = plan.config.source.layout
     replay = config.replay.model_dump(mode="json", exclude={*FREE})
     replay["micro_batches"] = config.parts
+    if not replay["augment"]:  # earlier releases lack it
+        del replay["augment"]
     sums = {
         "reducer.compression": describe_plugin(plan.compression),
         "reducer.count": config.reducer.count,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from workflow import plugins, ragged
@@ -14,9 +14,10 @@ from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
 from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
 from workflow.model_abilities import wants_context
 from workflow.protocols import Transform
-from workflow.transform_abilities import AdaptsToRanges, supports
+from workflow.transform_abilities import AdaptsToRanges, augments, supports
 
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"
@@ -111,6 +112,25 @@ def build_chain(
         outputs = {name: shape for name, shape in needs.items() if name not in made}
         chain[last] = dataclasses.replace(chain[last], outputs=outputs)
     return _with_context(config, [_for_ensemble(config, stage) for stage in chain.values()])
+
+
+def build_augmentation(config: Config, chain: Sequence[Transform]) -> list[Transform]:
+    """Build the transforms of `replay.augment`, which follow those of the chain."""
+    stages = []
+    for i, spec in enumerate(config.replay.augment):
+        where = f"replay.augment.{i}"
+        is_function = inspect.isfunction(_target(spec, where))
+        stage = (_function if is_function else plugins.build)(spec, where)
+        plugins.check_protocol(stage, Transform, where)
+        if stage.needs() or stage.makes() or augments(stage) is False:
+            raise ConfigError(
+                f"{where}: '{spec['use']}' must only change the arrays of a sample at random. Put "
+                "any other transform into transforms.chain."
+            )
+        stages.append(stage)
+    if stages:
+        chains.check([*chain, *stages], None)
+    return stages
 
 
 def _for_ensemble(config: Config, stage: Transform) -> Transform:

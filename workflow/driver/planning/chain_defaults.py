@@ -6,9 +6,10 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from workflow import plugins
+from workflow import plugins, ragged
 from workflow.config.aliases import current_path
 from workflow.config.loader import Config
+from workflow.driver.planning.adapters import build_augmentation
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
@@ -25,6 +26,7 @@ from workflow.transform_abilities import (
 from workflow.windows import TimeWindows
 
 SMALL_PREFETCH = 32  # iterations
+AUGMENTER = "transforms.augmentation:Augmenter"  # loaded by name, like a plug-in
 
 
 def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
@@ -64,7 +66,10 @@ def with_source_defaults(config: Config, schema: SourceSchema) -> Config:
 
 def _with_default(config: Config, section_name: str, field: str, value: Any) -> Config:
     section = getattr(config, section_name)
-    if field in section.model_fields_set and getattr(section, field) != {}:
+    given = getattr(section, field)
+    if field == "normaliser" and given and "use" not in given:  # settings of the default one
+        value = value | given
+    elif field in section.model_fields_set and given != {}:
         return config
     return config.model_copy(update={section_name: section.model_copy(update={field: value})})
 
@@ -145,14 +150,23 @@ def check_rollouts(
 def build_sampler(
     config: Config, model: Any, normaliser: Normaliser | None, chain: Sequence[Transform]
 ) -> Sampler | None:
-    """Return what replay builds batches with, if a stage asks for that. Raises ConfigError."""
+    """Return what replay builds batches with, if not whole samples. Raises ConfigError."""
     stages = (stage for stage in chain if supports(stage, SamplesBatches))
     sampler = next(filter(None, (stage.batch_sampler(model, normaliser) for stage in stages)), None)
-    if sampler is None:
-        return None
-    if config.learners.stages is not None:
+    what = "Graph.seeds"
+    if sampler is not None and config.learners.stages is not None:
         raise ConfigError("learners.stages cannot be combined with Graph.seeds.")
-    shard = plugins.load(config.replay.use, "replay.use")
-    if "sampler" not in (plugins.parameters_of(shard) or ()):
-        raise ConfigError("Graph.seeds needs a replay.use that has the argument 'sampler'.")
+    if config.replay.augment:
+        if sampler is not None or ragged.collates(model):
+            raise ConfigError("replay.augment cannot be combined with Graph.seeds or collate.")
+        what = "replay.augment"
+        windows = chains.time_windows(chain)
+        sampler = plugins.load(AUGMENTER, what)(
+            build_augmentation(config, chain),
+            normaliser=normaliser,
+            history=windows.history if windows else 0,
+        )
+    shard = plugins.load(config.replay.use, "replay.use") if sampler else None
+    if shard and "sampler" not in (plugins.parameters_of(shard) or ()):
+        raise ConfigError(f"{what} needs a replay.use that has the argument 'sampler'.")
     return sampler

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -67,7 +67,7 @@ from workflow.streams.generator import build_producer
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
 from workflow.transform_abilities import Sampler
-from workflow.types import Array
+from workflow.types import Array, Sample
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy
@@ -122,6 +122,11 @@ class Plan:
     code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
     contract: DataContract | None = None  # of the run that is resumed
     rules: int = RULES_VERSION  # under which the run began
+
+    @property
+    def cut(self) -> Callable[[Sample], Sample] | None:
+        """Gives a validation sample the size that `replay.augment` gives those of training."""
+        return getattr(self.sampler, "cut", None)
 
     @property
     def lag(self) -> int:

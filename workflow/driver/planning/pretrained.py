@@ -73,6 +73,7 @@ def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
     why = "cannot be frozen"
     if normaliser is None or hasattr(normaliser, "freeze_after"):
         own = plugins.spec(normaliser) if normaliser else {}
+        theirs = {"raw": [], **theirs}  # earlier releases lack it
         keys = sorted({"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"})
         other = next((key for key in keys if theirs.get(key) != own.get(key)), None)
         if other is None:

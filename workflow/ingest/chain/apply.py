@@ -22,7 +22,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import DTypeLike
 
-from workflow import ragged, stored
+from workflow import fingerprints, ragged, stored
 from workflow import transform_abilities as abilities
 from workflow.context_arrays import TIME_STEP, context_of, without_context
 from workflow.errors import ConfigError
@@ -89,10 +89,11 @@ def prepare(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | 
     prepared = _apply_stages(chain[:index], frame, fields, seed)
     if isinstance(prepared, Dropped):
         return prepared
+    known = _fingerprint(chain, frame)
     if index == len(chain):
-        return _to_sample(chain, frame, prepared, fields)
+        return _to_sample(chain, frame, prepared, fields, fingerprint=known)
     arrays = _copy_needed(chain, chain[index:], prepared)
-    return replace(prepared, arrays=arrays, member=frame.member)
+    return replace(prepared, arrays=arrays, member=frame.member, fingerprint=known)
 
 
 @np.errstate(all="ignore")
@@ -120,12 +121,13 @@ def stacked(
         prepared = _guarded(window, staged, window.inspect)
     if isinstance(prepared, Dropped):
         return prepared
+    known = _fingerprint(chain, frame)
 
     if isinstance(window, FieldCheck):  # convert and check here: the driver may not see the values
         sample = _to_sample(chain, frame, prepared, fields, borrow=borrow)
         if isinstance(sample, Dropped):
             return sample
-        return replace(prepared, arrays=sample.arrays, member=frame.member)
+        return replace(prepared, arrays=sample.arrays, member=frame.member, fingerprint=known)
 
     # The stacked records are passed on a second time if a later stage might use them undeclared.
     later = chain[index + 1 :]
@@ -138,7 +140,7 @@ def stacked(
             # An earlier stage may reuse its memory for the next box.
             lasts = not _is_view_of(array, staged) or (borrow and _is_view_of(array, frame))
             arrays[name] = array if lasts else array.copy()
-        return replace(prepared, arrays=arrays, member=frame.member)
+        return replace(prepared, arrays=arrays, member=frame.member, fingerprint=known)
 
     return _guarded(window, prepared, stack)
 
@@ -207,7 +209,12 @@ def _apply_last(
     result = _apply_stages(stages, frame, fields, seed, WINDOW_RNG)
     if isinstance(result, Dropped):
         return result
-    return _to_sample(chain, frame, result, fields)
+    return _to_sample(chain, frame, result, fields, fingerprint=frame.fingerprint)
+
+
+def _fingerprint(chain: Sequence[Transform], frame: Frame) -> int:
+    static = {record for stage in chain for record in abilities.static_records(stage)}
+    return fingerprints.fingerprint(frame.arrays, static)
 
 
 def _apply_stages(
@@ -293,6 +300,7 @@ def _to_sample(
     fields: Collection[str],
     *,
     borrow: bool = False,
+    fingerprint: int = fingerprints.UNKNOWN,
 ) -> Sample | Dropped:
     """Copy the output arrays, so that a small sample does not keep a large frame alive.
 
@@ -302,6 +310,7 @@ def _to_sample(
         result: The frame that the last stage returned.
         fields: The names of the arrays that hold fields.
         borrow: Whether to keep views of `original`.
+        fingerprint: That of the frame as it was read.
     """
     keeps_integers = is_ragged(chain)
     masked = bool(result.summaries) and not keeps_integers
@@ -331,6 +340,7 @@ def _to_sample(
         arrays=arrays | context_of(result.arrays),
         member=original.member,
         masked=masked,
+        fingerprint=fingerprint,
     )
 
 

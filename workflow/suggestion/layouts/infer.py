@@ -22,6 +22,7 @@ from workflow.suggestion.layouts import clock, grids, tables
 from workflow.suggestion.layouts.changes import Changes, find_changes
 from workflow.suggestion.layouts.conventions import CONVENTIONS
 from workflow.suggestion.layouts.draft import Draft
+from workflow.suggestion.layouts.levels import separate_levels
 from workflow.suggestion.layouts.listing import NUMBER, Survey, take_survey
 from workflow.suggestion.layouts.meshes import refuse_other_mesh
 from workflow.suggestion.layouts.names import PARTS
@@ -128,6 +129,8 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
         tables.add_table(survey, draft, main, chosen)
     else:
         grids.add_fields(survey, draft, arrays, main, chosen)
+        if axes is None:
+            separate_levels(survey, draft)
     lengths = dict(zip(chosen, survey.arrays[main].shape, strict=True))
     rows = lengths.get("trajectory"), lengths.get("time")
     for name, entry in survey.arrays.items():  # each trajectory may have its own times

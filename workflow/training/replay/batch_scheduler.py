@@ -16,6 +16,7 @@ from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError, PayloadLost
+from workflow.fingerprints import UNKNOWN
 from workflow.ingest.iteration import InFlightIteration
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
@@ -47,6 +48,7 @@ class BatchScheduler:
         prepare: The number of steps that are always drawn ahead.
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
         on_loss: Receives the samples and the loss of each micro-batch that was trained on.
+        on_insert: Receives the fingerprints of each iteration's training samples.
         capacity: See `ShardSupervisor`.
         checkpointed: See `ShardSupervisor`; it receives the shard's index.
 
@@ -66,6 +68,7 @@ class BatchScheduler:
         prepare: int,
         lag: int = 0,
         on_loss: LossListener | None = None,
+        on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
         capacity: int = 0,
         checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
     ) -> None:
@@ -76,6 +79,7 @@ class BatchScheduler:
         self._prepare = prepare
         self._lag = lag
         self._on_loss = on_loss
+        self._on_insert = on_insert
         self.pacing = pacing
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []
@@ -214,6 +218,7 @@ class BatchScheduler:
         if self._normaliser is not None:
             for key in sorted(iteration.moments):
                 self.moments = self._normaliser.merge(self.moments, iteration.moments[key])
+        self._on_insert(iteration.fingerprints.get(key, UNKNOWN) for key in iteration.made)
         shards = [iteration.shards[key.box] for key in iteration.made]
         self.pacing.insert(shards)
         self._journal.write(

@@ -161,6 +161,10 @@ class ShardServer:
         """Return the shard's contents as arrays by name."""
         return self.shard.state()
 
+    def search(self, search: Callable[[Mapping[str, Array]], Any]) -> Any:
+        """Return what a function finds in the shard's `state`."""
+        return search(self.shard.state())
+
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a `state`."""
         self.shard.load_state(state)

@@ -118,6 +118,7 @@ class CallbackScheduler:
             normaliser=self._normaliser,
             moments=dict(moments),
             facts=self._describe(),
+            batch_size=self._config.replay.batch_size,
         )
         request = self._driver.executor.keep(self._request)
         self._call = self._learners.validate(node, RUN, request, take=partial(self._record, step))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -44,11 +44,19 @@ def check_paths(config: Config) -> None:
 class FixedSet:
     """Reads `validation.data` through a run's transforms, and keeps `validation.max_samples`.
 
+    `cut` gives a sample the size of a training sample.
+
     Raises:
         ConfigError: The data cannot be read, or gives no samples or some of different shapes.
     """
 
-    def __init__(self, config: Config, chain: Sequence[Transform]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        chain: Sequence[Transform],
+        cut: Callable[[Sample], Sample] | None = None,
+    ) -> None:
+        self._cut = cut or (lambda sample: sample)
         self._config = config
         self._chain = chain
         self._read_all(None)
@@ -124,7 +132,7 @@ class FixedSet:
                 pipeline.windows.held_out = True
             for sample in series.samples(pipeline):
                 self._count += 1
-                yield replace(sample, member=self._member(sample))
+                yield replace(self._cut(sample), member=self._member(sample))
             self._contracts.append((pipeline.contract, ContractCheck((), where=f"{where}: ")))
 
     def _member(self, sample: Sample) -> Member | None:
@@ -150,7 +158,7 @@ def _in_store(sample: Sample, executor: Executor) -> Sample:
     arrays: dict[str, Any] = dict(sample.arrays)
     for name, array in sample.arrays.items():
         if array.nbytes >= stored.LARGE_BYTES:
-            whole = stored.in_memory(array)
+            whole = stored.in_memory(array, measured=array.dtype.kind == "f" and array.ndim > 1)
             source = executor.share(executor.keep(stored.fetch(whole.pieces)))
             pieces = tuple(piece._replace(source=source) for piece in whole.pieces)
             arrays[name] = replace(whole, pieces=pieces)

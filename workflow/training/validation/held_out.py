@@ -19,19 +19,22 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from workflow import stored
-from workflow.errors import CheckpointError
+from workflow.errors import CheckpointError, PayloadLost
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, is_ragged, join, split
 from workflow.recipes import RawSamples
 from workflow.runtime.executor import Executor, object_exists
+from workflow.score_units import Scoring
 from workflow.scores import EVALUATION_SAMPLES
+from workflow.training.validation.score_scale import ScoreScale
 from workflow.training.validation.scoring import PART, LossRequest, stack
 from workflow.types import Array, Box, Domain, Member, Sample
 
@@ -69,7 +72,9 @@ class HeldOutWindows:
     """Stores up to `windows` windows, with at most `keep` samples in total.
 
     `ragged` samples are joined instead of stacked; see `workflow.ragged`. `history` is the number
-    of input frames of a time window.
+    of input frames of a time window. `model` names the array whose `scale` the loss takes. A
+    network gets `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a
+    held-out sample the size of a training sample.
     """
 
     def __init__(
@@ -80,12 +85,20 @@ class HeldOutWindows:
         normaliser: Normaliser | None,
         ragged: bool = False,
         history: int = 0,
+        model: object = None,
+        batch_size: int = EVALUATION_SAMPLES,
+        gathered: int = EVALUATION_SAMPLES,
+        cut: Callable[[Sample], Sample] | None = None,
     ) -> None:
         self._limit = windows
         self._keep = keep
         self._normaliser = normaliser
         self._ragged = ragged
         self.history = history
+        self.batch_size = batch_size
+        self.scale = ScoreScale(normaliser, model, history)
+        self._gathered = gathered
+        self._cut = cut
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride = 1  # one in so many held-out iterations becomes a window
         self._offered = 0  # held-out iterations so far
@@ -112,7 +125,6 @@ class HeldOutWindows:
         """Add a held-out iteration, or the boxes whose turn it is if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
-        self.by_reference |= any(stored.any_stored(sample.arrays) for sample in samples)
         if (member := samples[0].member) is not None:
             if member.index in self._members:
                 self._extend(member, samples)
@@ -139,7 +151,11 @@ class HeldOutWindows:
         else:
             most = math.isqrt(self._keep // max(1, len(self._windows)))
         ordered = sorted(samples, key=lambda sample: sample.key)
-        return tuple(map(_copy_sample, rotate(ordered, most, turn)))
+        kept = rotate(ordered, most, turn)
+        if self._cut is not None:
+            kept = tuple(map(self._cut, kept))
+        self.by_reference |= any(stored.any_stored(sample.arrays) for sample in kept)
+        return tuple(map(_copy_sample, kept))
 
     def _extend(self, member: Member, samples: Sequence[Sample]) -> None:
         """Add an output to its member's window, if that is kept."""
@@ -180,7 +196,8 @@ class HeldOutWindows:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
             packs = [executor.fetch(p) for p in iterations.pop(0) if object_exists(executor, p)]
-            self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
+            with suppress(PayloadLost):  # while it was cut
+                self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
         if not self.by_reference:
             return
         nodes_lost = executor.nodes_lost()
@@ -202,30 +219,37 @@ class HeldOutWindows:
         """Return the samples of `request` in this process: normalised arrays by window."""
         return self.request(moments, max_samples=max_samples).windows()
 
-    def request(self, moments: Mapping[str, Array], *, max_samples: int) -> LossRequest:
+    def request(
+        self, moments: Mapping[str, Array], *, max_samples: int, by_window: bool = False
+    ) -> LossRequest:
         """Return a request for the losses on all windows, oldest first.
 
         `max_samples` is the budget for all windows together. The same samples are selected on
-        every call.
+        every call. With `by_window`, each window's loss is also taken on its own scale.
         """
         normalisation = (self._normaliser, dict(moments))
         per_window = self._share(max_samples)
+        scale = self.scale.units(moments, [window.samples for window in self._windows])
+        units, each = scale or ({}, [])
         parts = {}
-        for window in self._windows:
+        scorings = {}
+        for i, window in enumerate(self._windows):
+            own_units = each[i] if by_window and units and len(each) > 1 else None
+            scoring = Scoring(batch_size=self.batch_size, units=units, window_units=own_units)
             samples = window.select(per_window)
             size = self._part_size(samples[0])
             is_whole = len(samples) <= size and not self.by_reference
             for first in range(0, len(samples), size):
                 name = window.name if is_whole else f"{window.name}{PART}{first}"
                 parts[name] = RawSamples(self._raw(samples[first : first + size]), *normalisation)
-        return LossRequest(parts, lazy=self.by_reference)
+                scorings[name] = scoring
+        return LossRequest(parts, self.by_reference, scorings, has_scale=scale is not None)
 
     def _part_size(self, sample: Sample) -> int:
-        """Return how many samples like this one a learner gathers and evaluates at once."""
-        if not self.by_reference:
-            return EVALUATION_SAMPLES
+        """Return how many samples like this one a learner gathers at once: whole batches."""
         sample_bytes = sum(array.nbytes for array in sample.arrays.values())
-        return min(EVALUATION_SAMPLES, max(1, PART_BYTES // max(1, sample_bytes)))
+        most = min(self._gathered, max(1, PART_BYTES // max(1, sample_bytes)))
+        return most // self.batch_size * self.batch_size or most
 
     def newest(self) -> HeldOutWindow:
         """Return the newest window."""
@@ -250,6 +274,7 @@ class HeldOutWindows:
         places = {
             "turns": [window.turn for window in self._windows],
             "boxes": [_place(sample.box) for sample in samples],
+            "fingerprints": [sample.fingerprint for sample in samples],
         }
         return {
             **{f"data/{name}": array for name, array in self._raw(samples).items()},
@@ -276,6 +301,8 @@ class HeldOutWindows:
                 places = json.loads(np.asarray(state["places"]).tobytes())
                 turns = places["turns"]
                 samples = [_placed(*pair) for pair in zip(samples, places["boxes"], strict=True)]
+                for i, known in enumerate(places.get("fingerprints", ())):
+                    samples[i] = replace(samples[i], fingerprint=known)
             ends = np.cumsum(sizes, dtype=int)
             windows = [
                 HeldOutWindow(tuple(samples[end - size : end]), turn)

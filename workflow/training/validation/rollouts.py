@@ -9,12 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from workflow.cell_weights import CellWeights
+from workflow.field_scores import TrueField
 from workflow.recipes import Deferred
 from workflow.training.validation.held_out import rotate
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array, Sample
-from workflow.windows.rollout import Rollout
-from workflow.windows.steps import INPUT, TARGET, count_steps
+from workflow.types import Array, Box, Sample
+from workflow.windows.rollout import Rollout, masked_like
+from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
 
 EVENT = "validation/rollout"
 MAX_SAMPLES = 8  # in one rollout
@@ -23,7 +25,7 @@ MAX_BYTES = 2**22  # of those; at least one is used
 
 @dataclass(frozen=True)
 class RolloutErrors:
-    """The normalised RMSE after 1, 2, ... steps, without the invalid (NaN) cells."""
+    """The VRMSE after 1, 2, ... steps; see `workflow.field_scores`."""
 
     model: list[float]
     persistence: list[float]
@@ -36,6 +38,8 @@ class RolloutRequest(Deferred):
     samples: Sequence[Arrays]
     normalisation: Normalisation
     history: int
+    boxes: Sequence[Box]
+    weights: CellWeights
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutErrors | None:
@@ -48,30 +52,42 @@ class RolloutRequest(Deferred):
             if step:
                 arrays = self.normalisation.gather(self.samples, self.history, step)
             truth = arrays[TARGET]
-            valid = ~np.isnan(truth + rollout.start)
+            fields = self._true_fields(step, rollout.start)
             if not rollout.diverged:
                 inputs = rollout.next_input(arrays[INPUT][:, end:])
-                output = method({**arrays, INPUT: inputs}).get(TARGET)
+                output = method(self.normalisation.in_batches({**arrays, INPUT: inputs})).get(
+                    TARGET
+                )
                 if output is None or output.shape != truth.shape:
                     return None
                 rollout.advance(output)
-            errors.model.append(math.inf if rollout.diverged else _rmse(output, truth, valid))
-            errors.persistence.append(_rmse(rollout.start, truth, valid))
+            errors.model.append(math.inf if rollout.diverged else self._vrmse(output, fields))
+            errors.persistence.append(self._vrmse(rollout.start, fields))
         return errors
+
+    def _true_fields(self, step: int, start: Array) -> list[TrueField]:
+        fields = []
+        for sample, box, first in zip(self.samples, self.boxes, start, strict=True):
+            arrays = single_step(sample, self.history, step)
+            truth = masked_like(first, np.asarray(arrays[TARGET]))
+            fields.append(TrueField(truth, self.weights.of(box, arrays, TARGET)))
+        return fields
+
+    def _vrmse(self, normalised: Array, fields: Sequence[TrueField]) -> float:
+        pairs = zip(fields, self.normalisation.denormalise(TARGET, normalised), strict=True)
+        errors = np.concatenate([field.vrmse(prediction) for field, prediction in pairs])
+        defined = errors[~np.isnan(errors)]
+        return float(defined.mean()) if defined.size else math.nan
 
 
 def make_rollout(
-    samples: Sequence[Sample], normalisation: Normalisation, history: int
+    samples: Sequence[Sample], normalisation: Normalisation, history: int, weights: CellWeights
 ) -> RolloutRequest | None:
     """Return a request for a few of the samples, or None if they have only one step."""
     if count_steps(samples[0].arrays, history) == 1:
         return None
     sample_bytes = sum(array.nbytes for array in samples[0].arrays.values())
     count = max(1, min(MAX_SAMPLES, MAX_BYTES // sample_bytes))
-    chosen = [sample.arrays for sample in rotate(samples, count, 0)]
-    return RolloutRequest(chosen, normalisation, history)
-
-
-def _rmse(prediction: Array, truth: Array, valid: Array) -> float:
-    squares = np.square(prediction[valid] - truth[valid], dtype=np.float64)
-    return float(np.sqrt(squares.mean())) if squares.size else math.nan
+    chosen = rotate(samples, count, 0)
+    arrays = [sample.arrays for sample in chosen]
+    return RolloutRequest(arrays, normalisation, history, [s.box for s in chosen], weights)

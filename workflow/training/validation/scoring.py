@@ -8,8 +8,8 @@ Learner plug-ins therefore see only arrays. The other requests are in `baselines
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from typing import Any
 
@@ -17,6 +17,8 @@ from workflow import stored
 from workflow.context_arrays import with_parameters
 from workflow.protocols import Normaliser
 from workflow.recipes import Deferred, LazyWindows, RawSamples
+from workflow.score_units import Scoring, ValidationArrays
+from workflow.scores import EVALUATION_SAMPLES
 from workflow.types import Array
 from workflow.windows.steps import single_step
 
@@ -28,10 +30,11 @@ PART = "|"  # many or stored samples of a window are evaluated in parts "<window
 
 @dataclass(frozen=True)
 class Normalisation:
-    """A run's normaliser, if it has one, and its statistics at the time of a request."""
+    """A run's normaliser, if it has one, the statistics of the scored weights, and a batch size."""
 
     normaliser: Normaliser | None
     moments: Arrays
+    batch_size: int = EVALUATION_SAMPLES
 
     def normalise(self, name: str, values: Array) -> Array:
         """Convert values (samples, ...) of the array `name` to the model's units."""
@@ -48,7 +51,11 @@ class Normalisation:
     def gather(self, samples: Sequence[Arrays], history: int, step: int = -1) -> dict[str, Array]:
         """Fetch, stack and normalise one model step of each sample; see `single_step`."""
         steps = [single_step(sample, history, step) for sample in samples]
-        return RawSamples(stack(steps), self.normaliser, self.moments).gather()
+        return self.in_batches(RawSamples(stack(steps), self.normaliser, self.moments).gather())
+
+    def in_batches(self, arrays: Arrays) -> dict[str, Array]:
+        """Tell the learner how many of these normalised samples its network may get at once."""
+        return ValidationArrays(arrays, Scoring(batch_size=self.batch_size))
 
 
 def stack(samples: Sequence[Arrays]) -> dict[str, Array]:
@@ -65,26 +72,38 @@ class WindowLosses:
         terms: The mean loss terms of each window, or of each part of one.
         samples: The number of samples in each.
         busy_s: The time that the learner took.
+        own_scale: The total loss of each on the scale of its own window. It is empty if the losses
+            are in the units of the model's statistics instead of those of the validation samples.
     """
 
     terms: Mapping[str, Mapping[str, float]]
     samples: Mapping[str, int]
     busy_s: float
+    own_scale: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
     def join(cls, results: Sequence[WindowLosses]) -> WindowLosses:
         """Combine the results of learners that worked at the same time."""
         terms: dict[str, Mapping[str, float]] = {}
         samples: dict[str, int] = {}
+        own_scale: dict[str, float] = {}
         for result in results:
             terms.update(result.terms)
             samples.update(result.samples)
-        return cls(terms=terms, samples=samples, busy_s=max(result.busy_s for result in results))
+            own_scale.update(result.own_scale)
+        busy_s = max(result.busy_s for result in results)
+        return cls(terms=terms, samples=samples, busy_s=busy_s, own_scale=own_scale)
+
+    @property
+    def count(self) -> int:
+        """The number of samples."""
+        return sum(self.samples.values())
 
     def mean(self) -> Terms:
         """Average each loss term over all samples."""
         names = next(iter(self.terms.values()))
-        return {name: self._mean(name, list(self.terms)) for name in names}
+        by_term = {name: {part: own[name] for part, own in self.terms.items()} for name in names}
+        return {name: self._mean(values, list(values)) for name, values in by_term.items()}
 
     def totals_by_window(self) -> dict[str, float]:
         """Return the total loss of each whole window."""
@@ -93,13 +112,14 @@ class WindowLosses:
             window, mark, index = part.rpartition(PART)
             is_part = bool(mark) and index.isdecimal()
             windows.setdefault(window if is_part else part, []).append(part)
+        totals = {part: self.own_scale.get(part, own["total"]) for part, own in self.terms.items()}
         return {
-            window: self._mean("total", parts) if len(parts) > 1 else self.terms[parts[0]]["total"]
+            window: self._mean(totals, parts) if len(parts) > 1 else totals[parts[0]]
             for window, parts in windows.items()
         }
 
-    def _mean(self, term: str, parts: Sequence[str]) -> float:
-        weighted = sum(self.samples[part] * self.terms[part][term] for part in parts)
+    def _mean(self, values: Mapping[str, float], parts: Sequence[str]) -> float:
+        weighted = sum(self.samples[part] * values[part] for part in parts)
         return weighted / sum(self.samples[part] for part in parts)
 
 
@@ -110,14 +130,18 @@ class LossRequest(Deferred):
     Attributes:
         parts: The samples of each window, or of each part of one.
         lazy: Whether they are so large that only one part may be in memory at a time.
+        scorings: How to score each part.
+        has_scale: Whether their units follow from the validation samples alone.
     """
 
     parts: Mapping[str, RawSamples]
     lazy: bool
+    scorings: Mapping[str, Scoring] = field(default_factory=dict)
+    has_scale: bool = False
 
     def windows(self) -> Mapping[str, dict[str, Array]]:
         """Return the normalised arrays (samples, ...) of each part."""
-        windows = LazyWindows(self.parts)
+        windows = _ScoredWindows(self.parts, self.scorings)
         return windows if self.lazy else dict(windows)
 
     def message_bytes(self) -> int:
@@ -132,8 +156,35 @@ class LossRequest(Deferred):
         parts = list(self.parts.items())
         count = max(1, min(most, len(parts)))
         edges = [len(parts) * i // count for i in range(count + 1)]
-        return [LossRequest(dict(parts[first:end]), self.lazy) for first, end in pairwise(edges)]
+        shares = [dict(parts[first:end]) for first, end in pairwise(edges)]
+        return [replace(self, parts=share, scorings=self._scorings_of(share)) for share in shares]
 
     def apply(self, method: Callable[[Any], Any]) -> WindowLosses:
-        result = method(self.windows())  # see `workflow.protocols.Learner`
-        return WindowLosses(terms=result["losses"], samples=result["rows"], busy_s=result["busy_s"])
+        scorings = self._scorings_of(self.parts)
+        result = method(replace(self, scorings=scorings).windows())  # see `protocols.Learner`
+        own_scale = {
+            name: s.window_loss for name, s in scorings.items() if s.window_loss is not None
+        }
+        if all(part.normaliser is None for part in self.parts.values()):  # physical units
+            own_scale = {name: terms["total"] for name, terms in result["losses"].items()}
+        elif not self.has_scale:
+            own_scale = {}
+        return WindowLosses(
+            terms=result["losses"],
+            samples=result["rows"],
+            busy_s=result["busy_s"],
+            own_scale=own_scale,
+        )
+
+    def _scorings_of(self, names: Iterable[str]) -> dict[str, Scoring]:
+        """Return copies, because a learner writes to them."""
+        return {name: replace(self.scorings.get(name, Scoring())) for name in names}
+
+
+class _ScoredWindows(LazyWindows):
+    def __init__(self, parts: Mapping[str, RawSamples], scorings: Mapping[str, Scoring]) -> None:
+        super().__init__(parts)
+        self._scorings = scorings
+
+    def __getitem__(self, name: str) -> dict[str, Array]:
+        return ValidationArrays(super().__getitem__(name), self._scorings.get(name, Scoring()))

@@ -6,6 +6,8 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 
 from __future__ import annotations
 
+import logging
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -14,9 +16,12 @@ from typing import Any
 import numpy as np
 
 from workflow.config.schema import ValidationConfig
+from workflow.fingerprints import TRAINED, TrainedFrames, overlap_warning
+from workflow.model_abilities import DividesWindows, supports
 from workflow.protocols import Normaliser
 from workflow.ragged import collates
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
+from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.membership.learner_group import LearnerGroup
@@ -25,11 +30,15 @@ from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.training.validation.previews import Previews
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
-from workflow.types import Array
+from workflow.types import Array, Sample
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
 # Ray sends an argument up to this size with its call. Storing it would double the driver's work.
 INLINE_BYTES = 100_000
+UNIT_MOMENTS = "units/"  # prefix in the state
+DRIFT = 0.1  # see `ScoreScale.drift`; losses in units that differ by more are not comparable
+
+log = logging.getLogger(__name__)
 
 
 class Validator:
@@ -43,12 +52,17 @@ class Validator:
         model: The model plug-in.
         fields: See `workflow.training.validation.previews.predicted_fields`.
         history: The number of input frames of a time window.
+        frames: The same if they are earlier states of the target, or else 0.
+        batch_size: That of training.
+        cut: Gives a held-out sample the size of a training sample.
 
     Attributes:
         windows: The validation samples.
         baselines: Compares the model with its baselines.
         matrix: The loss on each window after each pass.
+        trained: Recognises the training samples.
         busy_s: Learner time spent on the passes.
+        has_scale: Whether the losses so far were on the scale of the validation samples.
     """
 
     def __init__(
@@ -61,6 +75,9 @@ class Validator:
         model: object = None,
         fields: Mapping[str, Sequence[str]] | None = None,
         history: int = 0,
+        frames: int = 0,
+        batch_size: int = EVALUATION_SAMPLES,
+        cut: Callable[[Sample], Sample] | None = None,
     ) -> None:
         self._config = config
         self._journal = journal
@@ -72,15 +89,27 @@ class Validator:
             normaliser=normaliser,
             ragged=ragged,
             history=history,
+            model=model,
+            batch_size=batch_size,
+            gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
+            cut=cut,
         )
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
         self._previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
-        self.baselines = BaselineMonitor(model, learner, journal)
+        self.baselines = BaselineMonitor(model, learner, journal, frames)
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0
         self._requested = 0  # the index of the last pass, counted in intervals since step 0
         self._completed = 0
+        self.trained = TrainedFrames()
+        self.has_scale = False
+        self._scored = 0  # samples in the final losses
+        self._warned_of_overlap = False
+        self._units = (
+            0  # how often the statistics have drifted while the losses were in their units
+        )
+        self._unit_moments: Mapping[str, Array] = {}  # at the last such time
 
     def watch(
         self, executor: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
@@ -108,13 +137,14 @@ class Validator:
         moments: Mapping[str, Array],
     ) -> None:
         """Give each learner some of the samples. The result does not depend on their number."""
-        requests = self.periodic_request(moments).split(len(nodes))
+        requests = self.periodic_request(moments, by_window=True).split(len(nodes))
+        record = self._recorder(step, moments)
         results: dict[int, WindowLosses] = {}
 
         def collect(index: int, result: WindowLosses) -> None:
             results[index] = result
             if len(results) == len(requests):
-                self._record(step, WindowLosses.join([results[i] for i in sorted(results)]))
+                record(WindowLosses.join([results[i] for i in sorted(results)]))
 
         for index, request in enumerate(requests):
             is_small = request.message_bytes() <= INLINE_BYTES
@@ -135,7 +165,7 @@ class Validator:
         moments: Mapping[str, Array],
     ) -> None:
         """Ask one learner for the baselines, previews and rollout that are due."""
-        normalisation = Normalisation(self._normaliser, dict(moments))
+        normalisation = self.normalisation(moments)
 
         def send(method: str, request: object, record: Callable[[int, Any], None]) -> None:
             learners.validate(node, method, executor.keep(request), take=partial(record, step))
@@ -143,7 +173,7 @@ class Validator:
         if self.baselines.due():
             comparison = self.baselines.request(self.windows, normalisation)
             if comparison is not None:
-                send(comparison.method, comparison, self.baselines.record)
+                send(comparison.method, comparison, self.baselines.recorder(comparison))
         if self._previews.due():
             preview = self._previews.request(self.windows, normalisation)
             send(self._previews.method, preview, self._previews.record)
@@ -155,9 +185,20 @@ class Validator:
         """Return whether there are samples, and the statistics to normalise them with."""
         return len(self.windows) > 0 and (self._normaliser is None or bool(moments))
 
-    def periodic_request(self, moments: Mapping[str, Array]) -> LossRequest:
+    def normalisation(self, moments: Mapping[str, Array]) -> Normalisation:
+        """Return what prepares samples for weights with these statistics."""
+        return Normalisation(self._normaliser, dict(moments), self.windows.batch_size)
+
+    def have_drifted(self, earlier: Mapping[str, Array], later: Mapping[str, Array]) -> bool:
+        """Return whether losses in the units of these two statistics cannot be compared."""
+        return self.windows.scale.drift(self.windows.newest().samples[0], earlier, later) > DRIFT
+
+    def periodic_request(
+        self, moments: Mapping[str, Array], *, by_window: bool = False
+    ) -> LossRequest:
         """Return a request for the losses on the samples of one pass."""
-        return self.windows.request(moments, max_samples=self._config.evaluate_samples)
+        most = self._config.evaluate_samples
+        return self.windows.request(moments, max_samples=most, by_window=by_window)
 
     def full_request(self, moments: Mapping[str, Array]) -> LossRequest:
         """Return a request for the losses on all validation samples."""
@@ -191,11 +232,11 @@ class Validator:
         """
         if not self.can_validate(moments):
             return {}
-        normalisation = Normalisation(self._normaliser, dict(moments))
+        normalisation = self.normalisation(moments)
         all_samples = executor.keep(self.full_request(moments))
         call = partial(executor.call if learners is None else learners.validate, node)
         calls = {
-            "pass": call(EVALUATE, executor.keep(self.periodic_request(moments))),
+            "pass": call(EVALUATE, executor.keep(self.periodic_request(moments, by_window=True))),
             "first": call(EVALUATE, all_samples, first),
             "last": call(EVALUATE, all_samples),
         }
@@ -205,6 +246,9 @@ class Validator:
         rollout = self._rollout_request(normalisation)
         if rollout is not None:
             calls["rollout"] = call("predict", executor.keep(rollout))
+        comparison = self.baselines.request(self.windows, normalisation, complete=True)
+        if comparison is not None:
+            calls["scores"] = call(comparison.method, executor.keep(comparison))
         try:
             results = gather_results(executor, calls, within_s=within_s)
         except Exception:  # `validate` has registered the call, so its handler gets the error too
@@ -213,41 +257,75 @@ class Validator:
             return {}
         if "first" not in results or "last" not in results:
             return {}
-        self._conclude_baselines(executor, node, step, normalisation)
+        self.baselines.conclude(step, comparison, results.get("scores"))
         if "preview" in results:
             self._previews.record(step, results["preview"])
         self._record_rollout(step, results.get("rollout"))
         if "pass" in results:
-            self._record(step, results["pass"])
+            self._recorder(step, moments)(results["pass"])
+        self._scored = results["last"].count
         return {"first": results["first"].mean(), "last": results["last"].mean()}
 
-    def _conclude_baselines(
-        self, executor: Executor, node: ActorHandle, step: int, normalisation: Normalisation
-    ) -> None:
-        result = None
-        comparison = self.baselines.request(self.windows, normalisation)
-        if comparison is not None:
-            call = executor.call(node, comparison.method, executor.keep(comparison))
-            result = gather_results(executor, {"scores": call}).get("scores")
-        self.baselines.record(step, result)
+    def facts(self) -> dict[str, Any]:
+        """Return the entry "validation" of summary.json."""
+        samples = self.windows.samples()
+        return {
+            "samples": self._scored,
+            "in_training_data": self.trained.count(sample.fingerprint for sample in samples),
+            "between_training_outputs": bool(samples)
+            and not (self.windows.is_fixed or samples[0].member),
+            "units_moved": self._units > 0,
+        }
 
     def _rollout_request(self, normalisation: Normalisation) -> rollouts.RolloutRequest | None:
         if self._previews.method != "predict":
             return None
-        return rollouts.make_rollout(self.windows.samples(), normalisation, self.windows.history)
+        weights = self.baselines.weights()
+        samples = self.windows.samples()
+        return rollouts.make_rollout(samples, normalisation, self.windows.history, weights)
 
     def _record_rollout(self, step: int, errors: rollouts.RolloutErrors | None) -> None:
         if errors is not None:
             self._journal.write(rollouts.EVENT, step=step, **asdict(errors))
 
-    def _record(self, step: int, losses: WindowLosses) -> None:
-        """Journal a completed pass."""
+    def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[[WindowLosses], None]:
+        """Check the samples of a pass that starts now, and return what journals its result."""
+        samples = self.windows.samples()
+        repeated = self.trained.count(sample.fingerprint for sample in samples)
+        if repeated and not self._warned_of_overlap:
+            self._warned_of_overlap = True
+            log.warning("%s", overlap_warning(repeated, len(samples), "validation"))
+        places = [(s.member and s.member.index, s.time_s, s.box.index) for s in samples]
+        return partial(self._record, step, moments, zlib.crc32(repr(places).encode()))
+
+    def _record(
+        self, step: int, moments: Mapping[str, Array], sample_set: int, losses: WindowLosses
+    ) -> None:
+        """Journal a completed pass. `sample_set` identifies the validation samples at its start."""
+        self.has_scale = bool(losses.own_scale)
+        self._unit_moments = self._unit_moments or moments
+        if (
+            not self.has_scale
+            and len(self.windows)
+            and self.have_drifted(self._unit_moments, moments)
+        ):
+            self._units += 1
+            self._unit_moments = moments
+            self.matrix = ForgettingMatrix()  # its rows are in the earlier units
         terms = losses.mean()
         by_window = losses.totals_by_window()
         self.matrix.add(step, by_window)
         self.busy_s += losses.busy_s
         self._completed = step // self._config.evaluate_every
-        self._journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
+        self._journal.write(
+            "learner/heldout_loss",
+            step=step,
+            value=terms["total"],
+            terms=terms,
+            samples=losses.count,
+            sample_set=sample_set,
+            units=self._units,
+        )
         self._journal.write("forgetting/loss", step=step, terms=by_window, busy_s=losses.busy_s)
         transfer = self.matrix.backward_transfer()
         if transfer is not None:
@@ -256,12 +334,27 @@ class Validator:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """Return the windows and the forgetting matrix as arrays."""
-        completed = np.array(self._completed, dtype=np.int64)
-        return self.windows.state() | self.matrix.state() | {"held": completed}
+        """Return the windows, the forgetting matrix and the fingerprints as arrays."""
+        own = {
+            "held": np.array(self._completed, dtype=np.int64),
+            "units": np.array(self._units, dtype=np.int64),
+            TRAINED: self.trained.state(),
+        }
+        if not self.has_scale:
+            own |= {UNIT_MOMENTS + name: array for name, array in self._unit_moments.items()}
+        return self.windows.state() | self.matrix.state() | own
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state; raise CheckpointError if it is corrupt."""
         self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
+        if "units" not in state and self._normaliser is not None:  # its losses had moving units
+            self.matrix = ForgettingMatrix()
+        self._units = int(state.get("units", 0))
+        self._unit_moments = {
+            name.removeprefix(UNIT_MOMENTS): np.asarray(array)
+            for name, array in state.items()
+            if name.startswith(UNIT_MOMENTS)
+        }
+        self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))

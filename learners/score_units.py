@@ -1,0 +1,67 @@
+"""Let a model take its validation loss in the units of `workflow.score_units`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from workflow.score_units import Scoring, Units
+
+Terms = dict[str, Tensor]
+
+_active: ContextVar[tuple[Scoring, list[Tensor]] | None] = ContextVar("scoring", default=None)
+
+
+@contextmanager
+def scoring_with(scoring: Scoring) -> Iterator[list[Tensor]]:
+    """Apply `in_score_units` within a block. The list receives each call's window loss."""
+    totals: list[Tensor] = []
+    token = _active.set((scoring, totals))
+    try:
+        yield totals
+    finally:
+        _active.reset(token)
+
+
+def in_score_units(terms_in: Callable[[Units], Terms]) -> Terms:
+    """Return a model's loss terms, given a function that computes them in any units.
+
+    Outside validation the units are the network's own.
+    """
+    active = _active.get()
+    if active is None:
+        return terms_in({})
+    scoring, totals = active
+    terms = terms_in(scoring.units)
+    of_window = terms if scoring.window_units is None else terms_in(scoring.window_units)
+    if "total" in of_window:  # otherwise the caller reports the mistake
+        totals.append(of_window["total"])
+    return terms
+
+
+def can_convert(name: str, tensor: Tensor) -> bool:
+    """Return whether a tensor has the channels or columns of the array `name`."""
+    active = _active.get()
+    if active is None or name not in active[0].units:
+        return True
+    shape = active[0].units[name].factor.shape
+    sizes = zip(shape[::-1], tensor.shape[::-1], strict=False)
+    return len(shape) <= tensor.ndim and all(own in (1, found) for own, found in sizes)
+
+
+def convert(units: Units, name: str, tensor: Tensor) -> Tensor:
+    """Convert a normalised tensor (samples, ...) of the array `name`."""
+    if name not in units:
+        return tensor
+    factor, shift, _ = units[name]
+    return tensor * as_tensor(factor, tensor) + as_tensor(shift, tensor)
+
+
+def as_tensor(values: np.ndarray, like: Tensor) -> Tensor:
+    """Return a copy with the type and the device of another tensor."""
+    return torch.tensor(values, dtype=like.dtype, device=like.device)

@@ -1,0 +1,98 @@
+"""Apply the transforms of `replay.augment` to a sample each time that it is drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from workflow import stored
+from workflow.context_arrays import context_of, without_context
+from workflow.errors import ConfigError
+from workflow.protocols import Normaliser, Transform
+from workflow.recipes import RawSamples
+from workflow.transform_abilities import KeepsReferences, RedrawsEvenly, supports
+from workflow.types import Array, Box, Frame, Sample
+from workflow.windows.steps import step_shapes
+
+Arrays = Mapping[str, Array]
+ATTEMPTS = 16  # to find a part of a sample that has valid cells
+
+
+class Augmenter:
+    """Builds the batches of a replay shard; see `workflow.transform_abilities.Sampler`.
+
+    Args:
+        stages: The transforms. Their frames have only the arrays of a sample.
+        normaliser: That of the run.
+        history: The number of input frames of a time window.
+    """
+
+    def __init__(
+        self, stages: Sequence[Transform], *, normaliser: Normaliser | None, history: int
+    ) -> None:
+        self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
+        self._normaliser = normaliser
+        self._history = history
+
+    def __call__(self, raw: Arrays, moments: Arrays, rng: np.random.Generator) -> dict[str, Array]:
+        """Return the normalised batch for raw arrays (samples, ...), which may be stored.
+
+        Raises:
+            ConfigError: A transform drops a sample, or gives samples of different shapes.
+            PayloadLost: A frame was lost with its machine.
+        """
+        data = without_context(raw)
+        count = len(next(iter(data.values())))
+        samples = [self._drawn({n: a[i] for n, a in data.items()}, rng) for i in range(count)]
+        arrays = {}
+        for name in data:
+            shapes = sorted({sample[name].shape for sample in samples})
+            if len(shapes) > 1:
+                raise ConfigError(f"replay.augment must give '{name}' one shape, got {shapes}.")
+            arrays[name] = np.stack([sample[name] for sample in samples])
+        return RawSamples(
+            arrays | stored.fetched(context_of(raw)), self._normaliser, moments
+        ).gather()
+
+    def cut(self, sample: Sample) -> Sample:
+        """Give a validation sample the size of a training sample, in the same way in every run."""
+        step = sample.member.step if sample.member else sample.iteration
+        rng = np.random.default_rng([abs(step), sample.box.index])
+        data = without_context(sample.arrays)
+        arrays = self._drawn(data, rng, only_sizes=True)
+        if all(arrays[name].shape == array.shape for name, array in data.items()):
+            return sample
+        copies = {name: np.array(array) for name, array in arrays.items()}
+        return replace(sample, arrays=copies | context_of(sample.arrays))
+
+    def _drawn(
+        self, arrays: Arrays, rng: np.random.Generator, *, only_sizes: bool = False
+    ) -> Arrays:
+        """Apply the stages, and again while that leaves an array without a valid value."""
+        grid = max(step_shapes(arrays, self._history).values(), key=len)[1:]
+        box = Box(index=0, offset=(0,) * len(grid), extent=grid[::-1])
+        whole = Frame(stream="replay", iteration=0, time_s=0.0, dt_s=0.0, box=box, arrays=arrays)
+        for _ in range(ATTEMPTS):
+            frame = whole
+            for stage in self._stages:
+                result = _applied(stage, frame, rng)
+                resizes = any(result.arrays[n].shape != frame.arrays[n].shape for n in arrays)
+                frame = result if resizes or not only_sizes else frame
+            found = {name: frame.arrays[name] for name in arrays}
+            if all(stored.count_non_finite(array) < array.size for array in found.values()):
+                break
+        return found
+
+
+def _applied(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame:
+    if not (supports(stage, KeepsReferences) and stage.keeps_references):
+        frame = replace(frame, arrays=stored.fetched(frame.arrays))
+    result = stage.apply(frame, rng)
+    if not isinstance(result, Frame):
+        raise ConfigError(
+            f"replay.augment: {result.by} dropped a sample ({result.reason}). Only the "
+            "transforms of transforms.chain can do that."
+        )
+    return result

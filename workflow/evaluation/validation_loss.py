@@ -1,0 +1,31 @@
+"""Repeat the validation of a run's final block for `billow evaluate`."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from typing import Any
+
+from workflow import plugins
+from workflow.evaluation.checkpoint_samples import held_out_windows
+from workflow.evaluation.trained import TrainedRun
+from workflow.ingest import chain as chains
+from workflow.training.validation.scoring import WindowLosses
+
+EVALUATE = "learners.evaluation.losses:evaluate_windows"  # loaded by name, like a plug-in
+
+
+def validation_losses(trained: TrainedRun, surrogate: Any) -> WindowLosses | None:
+    """Return the model's losses on the run's validation samples, or None if there are none."""
+    time_windows = chains.time_windows(trained.stages)
+    windows = held_out_windows(
+        trained.validated,
+        normaliser=surrogate.normaliser,
+        model=surrogate.model,
+        history=time_windows.history if time_windows else 0,
+        batch_size=trained.config.replay.batch_size,
+    )
+    if not len(windows):
+        return None
+    request = windows.request(surrogate.moments, max_samples=sys.maxsize)
+    return request.apply(partial(plugins.load(EVALUATE, "evaluate"), surrogate))

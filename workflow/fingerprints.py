@@ -1,0 +1,81 @@
+"""Recognise training data among validation or test data by its values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+import numpy as np
+from blake3 import blake3
+
+from workflow.types import Array
+
+VALUES = 2048  # of each array; hashing all of them would slow the ingest of large fields
+CAPACITY = 2**16  # fingerprints that are kept of a run
+UNKNOWN = 0
+TRAINED = "trained"  # key of the validation state in a checkpoint
+
+
+def fingerprint(arrays: Mapping[str, Array], static: Collection[str] = ()) -> int:
+    """Hash evenly spread values of a frame's arrays, except for those of its `static` records.
+
+    Arrays in which these values are all alike say nothing. If all are so, the result is UNKNOWN.
+    """
+    parts = []
+    for path in sorted(arrays):
+        array = arrays[path]
+        if path in static or path.partition("/")[0] in static:
+            continue
+        step = array.size // VALUES | 1
+        values = (
+            array.ravel()[::step] if array.flags.c_contiguous else array.flat[::step]
+        ).tobytes()
+        if values != values[: array.itemsize] * (len(values) // array.itemsize):
+            parts.append(values)
+    return int.from_bytes(blake3(b"".join(parts)).digest(8), "little") if parts else UNKNOWN
+
+
+class TrainedFrames:
+    """The fingerprints of a run's training samples.
+
+    Beyond `CAPACITY`, the smallest are kept. Those are a random share of the samples, which depends
+    neither on their order nor on any resume.
+    """
+
+    def __init__(self) -> None:
+        self._kept = np.empty(0, np.uint64)
+        self._added: list[int] = []
+
+    def add(self, fingerprints: Iterable[int]) -> None:
+        """Record those of further samples."""
+        self._added += filter(None, fingerprints)
+        if len(self._added) > CAPACITY:
+            self.state()
+
+    def count(self, fingerprints: Iterable[int]) -> int:
+        """Return how many of these are known to be those of training samples."""
+        kept = self.state()
+        wanted = np.array([*fingerprints], np.uint64)
+        places = np.searchsorted(kept, wanted)
+        inside = places < len(kept)
+        return int(np.count_nonzero(kept[places[inside]] == wanted[inside]))
+
+    def state(self) -> Array:
+        """Return the kept fingerprints in ascending order."""
+        if self._added:
+            self._kept = np.union1d(self._kept, np.array(self._added, np.uint64))[:CAPACITY]
+            self._added = []
+        return self._kept
+
+    def load_state(self, saved: Array) -> None:
+        """Restore a `state`."""
+        self._kept = np.array(saved, np.uint64)
+        self._added = []
+
+
+def overlap_warning(repeated: int, samples: int, kind: str) -> str:
+    """Return the warning that some of the "validation" or "test" samples were trained on."""
+    return (
+        f"{repeated} of {samples} {kind} samples are identical to training data, so their scores "
+        "do not show how the model does on new data. Check that the simulations have different "
+        "seeds or parameters, and that they use them."
+    )

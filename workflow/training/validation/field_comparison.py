@@ -1,0 +1,134 @@
+"""Compare a predicted array with its baselines, by the scores of `billow evaluate`."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import numpy as np
+
+from workflow.cell_weights import CellWeights
+from workflow.context_arrays import without_context
+from workflow.field_scores import TrueField, draws_differ, levels_differ
+from workflow.stored import fetched
+from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
+from workflow.training.validation.scoring import Arrays
+from workflow.types import Array, Box
+from workflow.windows.rollout import latest_frame, masked_like
+from workflow.windows.steps import INPUT, single_step
+
+log = logging.getLogger(__name__)
+
+MODEL = "model"
+
+
+@dataclass(frozen=True)
+class Regression(Comparison):
+    """Scores a prediction of `target` by its VRMSE or, if the model is stochastic, by its CRPS.
+
+    Targets that are uniform in space, such as single numbers, get their RMSE in physical units.
+
+    Attributes:
+        target: The name of the array.
+        frames: The number of its earlier states at the start of the input.
+        boxes: Those of the samples.
+        weights: How their cells count.
+    """
+
+    method = "predict"
+    target: str
+    frames: int
+    boxes: Sequence[Box]
+    weights: CellWeights
+
+    @np.errstate(all="ignore")  # a prediction may not be finite
+    def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
+        first = self._step(0)
+        trial = self._predict(method, [first, first])
+        if trial is None:
+            return None
+        draws = DRAWS if draws_differ(trial, first[self.target]) else 1
+        relative = defaultdict[str, list[Array]](list)  # each sample's scores by channel
+        uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
+        for box, (arrays, drawn) in zip(self.boxes, self._predictions(method, draws), strict=True):
+            truth = arrays[self.target]
+            guesses = {MODEL: drawn}
+            if self.frames:
+                start = latest_frame(arrays[INPUT][None], self.frames, channels=len(truth))
+                guesses["persistence"] = start
+                truth = masked_like(start[0], truth)  # nothing is predicted where it was invalid
+            cells = self.weights.of(box, arrays, self.target)
+            field = TrueField(truth, cells)
+            for name, guess in (guesses | {"mean": field.spatial_mean()[None]}).items():
+                relative[name].append(field.crps(guess) if draws > 1 else field.vrmse(guess[0]))
+            if np.isnan(relative[MODEL][-1]).all() and not np.isnan(truth).all():
+                for name, guess in (guesses | {"truth": truth[None]}).items():
+                    uniform[name].append(_channel_means(guess, truth))
+        defined = ~np.isnan(relative[MODEL])
+        if not defined.any():
+            return self._of_uniform_targets(uniform)
+        if cells.by_level and any(map(levels_differ, truth)):
+            warn_of_shared_scale(self.weights.levels)
+        errors = {name: float(np.mean(scores, where=defined)) for name, scores in relative.items()}
+        metric = f"{'CRPS' if draws > 1 else 'VRMSE'} of {self.target}"
+        if how := self.weights.describe(cells):
+            metric += f" ({how})"
+        samples = int(defined.any(axis=1).sum())
+        return scores_of(metric, errors.pop(MODEL), errors, samples=samples)
+
+    def _of_uniform_targets(self, means: dict[str, list[Array]]) -> BaselineScores | None:
+        if len(means["truth"]) < 2:
+            return None
+        truth = np.stack(means.pop("truth"))
+        guesses = {name: np.stack(values) for name, values in means.items()}
+        guesses["mean"] = np.nanmean(truth, axis=0)
+        valid = ~np.isnan(truth)
+        errors = {
+            name: float(np.sqrt(np.square(guess - truth).mean(where=valid)))
+            for name, guess in guesses.items()
+        }
+        return scores_of(f"RMSE of {self.target}", errors.pop(MODEL), errors, samples=len(truth))
+
+    def _step(self, index: int) -> Arrays:
+        return fetched(single_step(without_context(self.samples[index]), self.history))
+
+    def _predictions(
+        self, method: Callable[[Any], Any], draws: int
+    ) -> Iterator[tuple[Arrays, Array]]:
+        """Yield each sample's arrays and predictions (draws, ...), holding one batch at a time."""
+        size = self.normalisation.batch_size
+        for first in range(0, len(self.samples), size):
+            steps = [self._step(i) for i in range(len(self.samples))[first : first + size]]
+            drawn = self._predict(method, [step for step in steps for _ in range(draws)])
+            assert drawn is not None, "the trial has shown the shape"
+            yield from zip(steps, np.split(drawn, len(steps)), strict=True)
+
+    def _predict(self, method: Callable[[Any], Any], steps: Sequence[Arrays]) -> Array | None:
+        """Return predictions in physical units, or None if they lack the target's shape."""
+        arrays = self.normalisation.gather(steps, self.history)
+        prediction = method(arrays).get(self.target)
+        if prediction is None or prediction.shape != arrays[self.target].shape:
+            return None
+        return self.normalisation.denormalise(self.target, prediction)
+
+
+def _channel_means(draws: Array, truth: Array) -> Array:
+    """Average draws over the cells in which the truth is valid, (channels,)."""
+    channels = len(truth) if truth.ndim > 1 else 1
+    valid = ~np.isnan(truth).reshape(channels, -1)
+    values = draws.mean(axis=0, dtype=np.float64).reshape(valid.shape)
+    return np.asarray(values.sum(axis=1, where=valid) / valid.sum(axis=1))
+
+
+@cache  # once in each process
+def warn_of_shared_scale(axis: str) -> None:
+    """Say how to normalise each level on its own."""
+    log.warning(
+        "The levels along %s differ by orders of magnitude, but are normalised together. To give "
+        "each level its own scale, declare that axis as a component in source.layout.",
+        axis,
+    )
