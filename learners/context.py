@@ -218,7 +218,10 @@ def _convert(arrays: dict[str, Tensor], name: str, factor: Array, shift: Array) 
 
 def _offset_within(tensor: Tensor, whole: Tensor) -> int | None:
     """Return where a view begins among the values of another tensor, or None if it is no view."""
-    if tensor.untyped_storage().data_ptr() != whole.untyped_storage().data_ptr():
+    try:
+        if tensor.untyped_storage().data_ptr() != whole.untyped_storage().data_ptr():
+            return None
+    except RuntimeError:  # within torch.func, a tensor has no storage
         return None
 
     def span(t: Tensor) -> int:

@@ -40,7 +40,7 @@ CASES: dict[str, dict[str, Any]] = {
         "activation_density": 0.25,
     },
 }
-UNITS = {"rate": "steps/s", "memory": "MB", "bytes": "MB/step", "final loss": "MSE"}
+UNITS = {"rate": "steps/s", "memory": "MB", "bytes": "MB/step", "final loss": "relative MSE"}
 
 
 class Network(nn.Module):
