@@ -99,6 +99,7 @@ def _widths(dimension: Dimension) -> Array | None:
     """Return the relative sizes of the cells along an axis, or None if they are equal."""
     if dimension.origin is not None and dimension.spacing:
         places = dimension.origin + dimension.spacing * np.arange(dimension.size)
+        places = places[::-1] if dimension.values else places  # they are read as they decrease
         widths = None
     elif len(dimension.values) >= dimension.size and not isinstance(dimension.values[0], str):
         places = np.array(dimension.values, np.float64)

@@ -133,4 +133,4 @@ def _is_scaled(array: Array) -> bool:
 
 def _with_columns(array: Array) -> Array:
     """Treat a vector as one feature, since its length may vary."""
-    return array if array.ndim > 1 else array.reshape(array.size, 1)
+    return array if array.ndim > 1 else array.reshape((array.size, 1))

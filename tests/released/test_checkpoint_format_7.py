@@ -23,4 +23,4 @@ def test_it_exports_and_resumes_with_the_newest_weights(tmp_path):
     summary = billow.resume(run, source, inline=True).summary
     whole = billow.run(run / "config.yaml", out=tmp_path / "whole", inline=True).summary
     assert (summary["status"], summary["ledger"]) == ("ended", whole["ledger"])
-    assert summary["loss_last"] == pytest.approx(whole["loss_last"], rel=1e-4)
+    assert summary["baselines"]["value"] == pytest.approx(whole["baselines"]["value"], rel=1e-4)

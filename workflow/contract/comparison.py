@@ -211,7 +211,7 @@ def _shown(interval: Interval) -> str:
 
 
 def _cells(axis: Dimension) -> str:
-    if axis.origin is not None and axis.spacing:
+    if axis.origin is not None and axis.spacing and not axis.values:
         last = axis.origin + (axis.size - 1) * axis.spacing
         return f"{axis.size} coordinates from {axis.origin:g} to {last:g}"
     return f"the coordinates {_listed(axis.values)}" if axis.values else f"{axis.size} cells"

@@ -105,6 +105,7 @@ class BaseRun(ABC):
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
             frames=step.history if (step := plugins.load(STEP, "transforms")(plan.chain)) else 0,
+            converts=plan.rules > 1,
             batch_size=replay.batch_size,
             cut=plan.cut,
         )

@@ -7,9 +7,11 @@ from functools import partial
 from typing import Any
 
 from workflow import plugins
+from workflow.driver.checkpoints.resume import RULES
 from workflow.evaluation.checkpoint_samples import held_out_windows
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
+from workflow.state.checkpoint import read_metadata
 from workflow.training.validation.scoring import WindowLosses
 
 EVALUATE = "learners.evaluation.losses:evaluate_windows"  # loaded by name, like a plug-in
@@ -23,6 +25,7 @@ def validation_losses(trained: TrainedRun, surrogate: Any) -> WindowLosses | Non
         normaliser=surrogate.normaliser,
         model=surrogate.model,
         history=time_windows.history if time_windows else 0,
+        converts=RULES in read_metadata(trained.checkpoint)["kept"],
         batch_size=trained.config.replay.batch_size,
     )
     if not len(windows):

@@ -67,7 +67,7 @@ def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, 
     assert "| nearest training sample" in said
     assert (out / "evaluation.md").read_text().splitlines()[-1] in said
     boxes = table(out / "boxes.csv")
-    assert len(boxes) == 16 * 4 * 8  # iterations, boxes, guesses
+    assert len(boxes) == 16 * 4 * 9  # iterations, boxes, guesses
     assert {row["region"] for row in boxes} == {"vortex layer 1", "vortex layer 2"}
     best = min(table(out / "regions.csv"), key=lambda row: float(row["w1_x"] or "inf"))
     assert best["of"] in ("the box itself, drawn again", "one Gaussian")

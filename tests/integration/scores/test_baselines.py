@@ -130,6 +130,16 @@ def test_cells_count_by_their_area_on_the_sphere(latitudes, widths):
     assert scores["value"] == pytest.approx(expected["model"], rel=1e-4)
 
 
+def test_the_weights_follow_latitudes_that_are_read_as_they_decrease():
+    data = globe((85.0, 60.0, 35.0, 10.0))
+    data.to_netcdf("globe.nc")
+    layout = {**CLIMATE, "ascending": False}
+    run(config({"contact": "globe.nc", "layout": layout}, HOURLY, network=TWO))
+    u, weights = data.u.values, np.cos(np.radians(data.lat.values))[:, None]
+    found = evaluated("run", "--on", "globe.nc")["one_step"]["persistence"]
+    assert found == pytest.approx(weighted_vrmse(u[:-1], u[1:], weights), rel=1e-4)
+
+
 def test_the_weights_follow_a_crop_and_a_coarsening():
     data = globe()
     data.to_netcdf("globe.nc")

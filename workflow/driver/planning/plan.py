@@ -76,8 +76,9 @@ log = logging.getLogger(__name__)
 
 MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
 MAX_GRID_DIMENSIONS = 16
-# Under the rules of version 1, a file's trajectories are held out with a fixed stride, and
-# `init_from` takes only the weights by default. A resumed run keeps its rules.
+# Under the rules of version 1, a file's trajectories are held out with a fixed stride,
+# `init_from` takes only the weights by default, and the validation loss is in the units of the
+# statistics. A resumed run keeps its rules.
 RULES_VERSION = 2
 
 # Modules in which plug-ins given by a bare name are looked up.

@@ -173,7 +173,9 @@ class Fields:
                 f"fields have {self._grid[axis]} cells along {axis}. Check the order of their axes."
             )
         if spacing := uniform_spacing(values):
-            return dimension._replace(origin=float(values.real.min()), spacing=abs(spacing))
+            falling = as_labels(values.real) if spacing < 0 and axis not in self._reversed else ()
+            origin = float(values.real.min())
+            return dimension._replace(origin=origin, spacing=abs(spacing), values=falling)
         labels = as_labels(values.real)
         return dimension._replace(values=labels[::-1] if axis in self._reversed else labels)
 

@@ -72,9 +72,9 @@ class HeldOutWindows:
     """Stores up to `windows` windows, with at most `keep` samples in total.
 
     `ragged` samples are joined instead of stacked; see `workflow.ragged`. `history` is the number
-    of input frames of a time window. `model` names the array whose `scale` the loss takes. A
-    network gets `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a
-    held-out sample the size of a training sample.
+    of input frames of a time window. For `model` and `converts`, see `ScoreScale`. A network gets
+    `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a held-out sample the
+    size of a training sample.
     """
 
     def __init__(
@@ -86,6 +86,7 @@ class HeldOutWindows:
         ragged: bool = False,
         history: int = 0,
         model: object = None,
+        converts: bool = True,
         batch_size: int = EVALUATION_SAMPLES,
         gathered: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
@@ -96,7 +97,7 @@ class HeldOutWindows:
         self._ragged = ragged
         self.history = history
         self.batch_size = batch_size
-        self.scale = ScoreScale(normaliser, model, history)
+        self.scale = ScoreScale(normaliser, model, history, converts=converts)
         self._gathered = gathered
         self._cut = cut
         self._windows: list[HeldOutWindow] = []  # oldest first

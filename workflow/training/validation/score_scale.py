@@ -44,16 +44,19 @@ class ScoreScale:
         normaliser: That of the run.
         model: The model plug-in, which names the arrays that it predicts.
         history: The number of input frames of a time window.
+        converts: False leaves all losses in the units of the statistics.
     """
 
-    def __init__(self, normaliser: Normaliser | None, model: object, history: int) -> None:
+    def __init__(
+        self, normaliser: Normaliser | None, model: object, history: int, *, converts: bool
+    ) -> None:
         self._normaliser = normaliser
         self._history = history
         self._is_ragged = ragged.collates(model)
         attributes = ModelAttributes(model)
         self._name = attributes.declared_target or attributes.declared_cloud
         self._reference: HasScale | None = None
-        if supports(normaliser, MeasuresScores) and is_affine(type(normaliser)):
+        if converts and supports(normaliser, MeasuresScores) and is_affine(type(normaliser)):
             self._reference = normaliser.for_scores()
         self._known: dict[int, tuple[Sample, _Measured | None]] = {}  # by the sample's identity
         self._windows: dict[tuple[int, ...], _Measured | None] = {}

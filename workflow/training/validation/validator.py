@@ -53,6 +53,7 @@ class Validator:
         fields: See `workflow.training.validation.previews.predicted_fields`.
         history: The number of input frames of a time window.
         frames: The same if they are earlier states of the target, or else 0.
+        converts: Whether to take the loss on the scale of the validation samples.
         batch_size: That of training.
         cut: Gives a held-out sample the size of a training sample.
 
@@ -76,6 +77,7 @@ class Validator:
         fields: Mapping[str, Sequence[str]] | None = None,
         history: int = 0,
         frames: int = 0,
+        converts: bool = True,
         batch_size: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
     ) -> None:
@@ -90,6 +92,7 @@ class Validator:
             ragged=ragged,
             history=history,
             model=model,
+            converts=converts,
             batch_size=batch_size,
             gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
             cut=cut,
@@ -349,8 +352,6 @@ class Validator:
         self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
-        if "units" not in state and self._normaliser is not None:  # its losses had moving units
-            self.matrix = ForgettingMatrix()
         self._units = int(state.get("units", 0))
         self._unit_moments = {
             name.removeprefix(UNIT_MOMENTS): np.asarray(array)
