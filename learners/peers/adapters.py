@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import zlib
 from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any, Protocol
@@ -43,6 +44,9 @@ class Adapter(Protocol):
         self, step: int, update: Tensor, names: Sequence[str], *, all_used: bool
     ) -> float | None:
         """Apply the update made from the named gradients, and return the learning rate."""
+
+    def checksum(self) -> Tensor:
+        """Return a positive whole number that stands for the weights, as a float64 scalar."""
 
 
 def adapt(learner: Any, name: str, *, attacks: bool) -> Adapter:
@@ -118,6 +122,9 @@ class InPlaceAdapter:
         self._learner.step(step, update)
         return self._learner.lr
 
+    def checksum(self) -> Tensor:
+        return self._learner.checksum()
+
 
 class ArrayAdapter:
     """Calls `gradient` and `apply`; see `workflow.protocols.Learner`."""
@@ -162,6 +169,11 @@ class ArrayAdapter:
         sent = Update(step=step, values=values, heard=(*names,), missing=(), suspects={}, reason="")
         lr: float | None = self._learner.apply(sent).get("lr")
         return lr
+
+    def checksum(self) -> Tensor:
+        if isinstance(self._learner, TorchLearner):
+            return self._learner.checksum()
+        return torch.tensor(1 + zlib.crc32(self._learner.digest().encode()), dtype=torch.float64)
 
 
 def copy_gradient(values: Any, out: Tensor) -> str:

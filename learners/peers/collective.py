@@ -3,7 +3,8 @@
     backward pass -> a sum per bucket -> sum of the tail -> confirmation -> update
 
 The confirmation is one small all-reduce, which a rank joins only after its own sums are complete.
-A rank that receives it knows that all ranks hold the same sum, and whether that is finite.
+A rank that receives it knows that all ranks hold the same sum, and whether that is finite. It also
+carries the figures of `learners.peers.step_checks`.
 
 The sums overwrite the gradients. If one is not finite, the ranks therefore compute the step again
 as a *checked* step, in which each looks at its gradients before it sends them. Every
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
@@ -24,6 +26,7 @@ from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
 from learners.peers.overlap import Ready
+from learners.peers.step_checks import StepChecker, squared_norm
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport
 from workflow.averaging.blocks import Contribution, GradientShape, StepReport
 from workflow.types import Array
@@ -34,7 +37,7 @@ Compute = Callable[[Contribution, Tensor, Ready | None], None]
 MEASURE_EVERY = 50  # steps
 REPORTERS = 8  # ranks that report all losses, in case a learner dies before it reports its own
 SKETCH = 4099  # values from which angles are estimated; a prime, which no layer's shape shares
-PIECE = 2**22  # values that a CPU squares at once, which limits the rounding error
+ALIGNMENT = 4  # values; NCCL's fast path needs buffers that start at a multiple of 16 bytes
 TOLERANCE = 1e-3  # between the ranks' squared norms of a sum, which their hardware may round
 
 
@@ -51,12 +54,15 @@ class Confirmation(NamedTuple):
     squared_norm: float  # not finite if the sum is not finite, or very large
     all_used: bool  # no gradient flags a parameter as unused
     values: Array  # the sum of the numbers that the ranks added
+    checksums: Array  # of the weights, by rank
+    squares: Array  # the squared norm of each gradient, if they are checked
 
 
 class CollectiveMean:
     """Averages the gradients of a group whose ranks trust each other.
 
     Attributes:
+        checker: Checks each step.
         all_used: The last update flags no parameter as unused.
     """
 
@@ -66,9 +72,11 @@ class CollectiveMean:
         early = shape.buckets if transport.overlaps and transport.group.size > 1 else ()
         covered = max((end for _, end in early), default=0)
         self._ranges = [(a, b) for a, b in (*early, (covered, shape.size)) if a < b]
+        self._sent_ranges = _aligned(self._ranges)
         self._overlaps = bool(early)
         self._sum = transport.allocate(shape.size)
         self._rejected = False  # whether the previous step left out a gradient
+        self.checker = StepChecker()
         self.all_used = False
 
     @cached_property
@@ -85,7 +93,11 @@ class CollectiveMean:
         *,
         quorum: int,
     ) -> Exchanges[Tensor | None]:
-        """Compute this rank's gradients. Return the mean of all finite ones, or None to skip."""
+        """Compute this rank's gradients. Return the mean of all finite ones, or None to skip.
+
+        Raises:
+            StepRefused: See `StepChecker.check`.
+        """
         mine = [
             contribution
             for contribution in inputs
@@ -96,9 +108,11 @@ class CollectiveMean:
         checked_from_start = step % MEASURE_EVERY == 0 or self._rejected
         if not checked_from_start:
             self._add_up(mine, compute, None)
-            confirmed = yield from self._confirm(own_losses(inputs, report), report)
+            confirmed = yield from self._confirm(inputs, own_losses(inputs, report), report)
+            self._check(step, inputs, confirmed, report)
         if confirmed is None or not math.isfinite(confirmed.squared_norm):
             confirmed = yield from self._checked(inputs, mine, compute, report)
+            self._check(step, inputs, confirmed, report)
         group = self._transport.group
         reports_all_losses = group.rank % math.ceil(group.size / REPORTERS) == 0
         if reports_all_losses:
@@ -116,8 +130,20 @@ class CollectiveMean:
     def add(self, values: Tensor) -> Exchanges[Tensor]:
         """Return the confirmed sum of all ranks' values (size,), as a test of the links."""
         self._add_up([Contribution("", 0, ())], lambda _, out, ready: out.copy_(values), None)
-        yield from self._confirm([], StepReport())
+        yield from self._confirm([], [], StepReport())
         return self._sum
+
+    def _check(
+        self, step: int, inputs: Sequence[Contribution], confirmed: Confirmation, report: StepReport
+    ) -> None:
+        self.checker.check(
+            step,
+            inputs,
+            report,
+            checksums=confirmed.checksums.tolist(),
+            losses=confirmed.values[: len(inputs)].tolist(),
+            squares=confirmed.squares.tolist(),
+        )
 
     # ------------------------------------------------------------ the sums
 
@@ -131,42 +157,66 @@ class CollectiveMean:
         self._waits: list[Callable[[], None]] = []
         self._complete: set[tuple[int, int]] = set()
         self._several = len(mine) > 1
+        self._squares: dict[str, list[Tensor]] = defaultdict(list)  # parts of squared norms
+        self._unmeasured = ""  # the gradient whose buckets are measured as they leave
         if not mine:
             self._sum.zero_()
         for number, contribution in enumerate(mine, 1):
             last = number == len(mine)
             out = self._others if number == 1 and not last else self._sum
             sends_early = last and self._overlaps and check is None
+            self._unmeasured = contribution.name if sends_early else ""
             compute(contribution, out, self._ready if sends_early else None)
+            if not sends_early:
+                self._note_square(contribution.name, out)
             if check is not None:
                 check(contribution, out)
             if out is self._sum and not last:
                 self._others.add_(out)
         self._ready(0, self._shape.size)
 
+    def _note_square(self, name: str, values: Tensor) -> None:
+        if name and self.checker.checks.gradients:
+            self._squares[name].append(squared_norm(values))
+
     def _ready(self, first: int, end: int) -> None:
         """Start the sums of complete buckets. All ranks start them in the same order."""
         self._complete.update((a, b) for a, b in self._ranges if first <= a and b <= end)
-        for a, b in self._ranges[len(self._waits) :]:
-            if (a, b) not in self._complete:
+        for number in range(len(self._waits), len(self._ranges)):
+            if self._ranges[number] not in self._complete:
                 break
+            a, b = self._sent_ranges[number]
+            self._note_square(self._unmeasured, self._sum[a:b])
             if self._several:
                 self._sum[a:b].add_(self._others[a:b])
             self._waits.append(self._transport.all_reduce(self._sum[a:b]))
 
+    def _figures(self, inputs: Sequence[Contribution]) -> Tensor:
+        """Return this rank's addends to the checksums by rank, and to the squared norms."""
+        group = self._transport.group
+        device = self._transport.device
+        figures = torch.zeros(group.size + len(inputs), dtype=torch.float64, device=device)
+        if self.checker.checks.weights:
+            figures[group.rank].copy_(self.checker.checksum())
+        for position, gradient in enumerate(inputs, group.size):
+            if gradient.name in self._squares:
+                figures[position].copy_(torch.stack(self._squares[gradient.name]).sum())
+        return figures
+
     def _confirm(
-        self, numbers: Sequence[float] | Array, report: StepReport
+        self, inputs: Sequence[Contribution], numbers: Sequence[float] | Array, report: StepReport
     ) -> Exchanges[Confirmation]:
         """Finish the sums, and compare them with the other ranks while adding up `numbers`."""
         began = time.perf_counter()
         transport = self._transport
         shape = self._shape
+        figures = self._figures(inputs)  # while the last sums are under way
         yield
         self._waits[-1]()
         flagged = self._sum[shape.parameters : shape.size - shape.buffers].any()
-        own = torch.stack([_squared_norm(self._sum), flagged.double()])
+        own = torch.stack([squared_norm(self._sum), flagged.double()])
         known = torch.from_numpy(np.concatenate([[1.0], numbers]))
-        shared = torch.cat([own, known.to(transport.device, non_blocking=True)])
+        shared = torch.cat([own, known.to(transport.device, non_blocking=True), figures])
         wait = transport.all_reduce(shared)
         yield
         wait()
@@ -177,7 +227,10 @@ class CollectiveMean:
         if differs or ranks != transport.group.size:
             raise ExchangeFailed("the ranks received different sums")
         report.busy_s += time.perf_counter() - began
-        return Confirmation(square, not flags, found[4:])
+        values, checksums, of_gradients = np.split(
+            found[4:], [len(numbers), len(numbers) + transport.group.size]
+        )
+        return Confirmation(square, not flags, values, checksums, of_gradients)
 
     # ------------------------------------------------------------ checked steps
 
@@ -203,7 +256,7 @@ class CollectiveMean:
         flags = [contribution.name in unusable for contribution in inputs]
         directions = sum((found.direction for found in measured.values()), np.zeros(SKETCH))
         numbers = np.concatenate([own_losses(inputs, report), flags, directions])
-        confirmed = yield from self._confirm(numbers, report)
+        confirmed = yield from self._confirm(inputs, numbers, report)
         flagged = confirmed.values[len(inputs) : -SKETCH]
         report.rejected = tuple(
             contribution.name for contribution, flag in zip(inputs, flagged, strict=True) if flag
@@ -214,13 +267,13 @@ class CollectiveMean:
     def _measure(self, gradient: Tensor) -> Measurement | None:
         """Return None if the gradient is not finite."""
         scale = 1.0
-        square = float(_squared_norm(gradient))
+        square = float(squared_norm(gradient))
         if not math.isfinite(square):  # its values may only be too large to square
             scale = float(gradient.abs().max())
             if not math.isfinite(scale):
                 return None
             gradient = gradient / scale
-            square = float(_squared_norm(gradient))
+            square = float(squared_norm(gradient))
         return Measurement(scale * math.sqrt(square), _unit(self._sketch(gradient)))
 
     def _angles(
@@ -251,9 +304,16 @@ class CollectiveMean:
         return folded.cpu().numpy().astype(np.float64)
 
 
-def _squared_norm(values: Tensor) -> Tensor:
-    pieces = torch.split(values, PIECE) if values.is_cpu else [values]
-    return torch.stack([piece @ piece for piece in pieces]).sum(dtype=torch.float64)
+def _aligned(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Move the edges between buckets to aligned places. Values only move to a later bucket."""
+    if any(end - first < 2 * ALIGNMENT for first, end in ranges[:-1]):
+        return [*ranges]
+    ending = {end: number for number, (_, end) in enumerate(ranges)}
+    edges = {}
+    for number, (first, _) in enumerate(ranges):
+        after_previous = number > ending.get(first, -1)
+        edges[first] = first - first % ALIGNMENT if after_previous else first + -first % ALIGNMENT
+    return [(edges[first], edges.get(end, end)) for first, end in ranges]
 
 
 def _unit(vector: Array) -> Array:

@@ -8,6 +8,7 @@ independent of the number of aggregators.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -19,9 +20,11 @@ from torch import Tensor
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
 from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_finite, split
 from learners.peers.equivocation import Equivocator
+from learners.peers.step_checks import StepChecker
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import DETECTED_IN_GRAM
+from learners.reducers.rules import Mean
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
 from workflow.digests import digest_of
@@ -85,6 +88,7 @@ class DirectAllReduce:
         self._apply = ChunkAggregator()
         self._all_gather = AllGather(transport)
         self._rejected: Sequence[str] = ()  # in the previous step
+        self.checker = StepChecker()
         self.overlaps = len(self._ranges) > 1
         self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
         self.corrupt_replicas = False  # also the chunks that it does not send
@@ -145,17 +149,23 @@ class DirectAllReduce:
         Args:
             report: Receives the step's metrics.
             spare: One of the rank's gradient buffers, which may be overwritten with the update.
+
+        Raises:
+            StepRefused: See `StepChecker.check`.
         """
         self.ready(0, self._size)
+        inputs = self._inputs
+        checksum = float(self.checker.checksum())
+        squares = None if self._shares_norms() else self.checker.own_squares(inputs, self._own)
         yield
         rows = self._receive()
-        inputs = self._inputs
 
         left_out = frozenset(i for i, c in enumerate(inputs) if c.name in self._rejected)
         rounds = []
         for is_last_round in (False, True):
             own = yield from self._aggregate(rows, left_out, report)
-            announced, received = yield from self._gather(own, report)
+            shares = self._shares_of_norms(left_out, report) if squares is None else squares
+            announced, received, figures = yield from self._gather(own, [*shares, checksum], report)
             rounds.append(announced)
             unusable = frozenset(i for finding in announced.values() for i in finding.unusable)
             if is_last_round or unusable == left_out:
@@ -174,7 +184,40 @@ class DirectAllReduce:
         if self._traced or self._block.replicas > 1:
             claims |= self._update_claims(update, announced | own)
             yield from confirm(self._all_gather, claims, self._ignored)
+        self._check(figures, left_out, report)
         return update
+
+    def _shares_norms(self) -> bool:
+        """Return whether the aggregators state the norms, which saves a pass over each gradient.
+
+        They do only if they are trusted, since they could otherwise get a sound learner blamed.
+        """
+        return type(self._rule) is Mean and self._block.replicas == 1 and not self._traced
+
+    def _shares_of_norms(self, left_out: frozenset[int], report: StepReport) -> list[float]:
+        """Return the squared norm of each gradient within this rank's chunks."""
+        shares = np.zeros(len(self._inputs))
+        if report.gram is not None:
+            shares[[i for i in range(len(shares)) if i not in left_out]] = report.gram.diagonal()[
+                :-1
+            ]
+        return [*shares]
+
+    def _check(self, figures: Array, left_out: frozenset[int], report: StepReport) -> None:
+        """Check the step, given each rank's squared norms followed by its checksum."""
+        if self._shares_norms():
+            squares = figures[:, :-1].sum(axis=0)
+            squares[[*left_out]] = math.nan
+        else:
+            squares = np.array([figures[c.ranks[0], i] for i, c in enumerate(self._inputs)])
+        self.checker.check(
+            self._step,
+            self._inputs,
+            report,
+            checksums=figures[:, -1].tolist(),
+            losses=report.totals,
+            squares=squares.tolist(),
+        )
 
     def _assemble(self, received: Messages, spare: Tensor | None) -> Tensor:
         """Join this rank's results and the received ones to the update."""
@@ -306,9 +349,9 @@ class DirectAllReduce:
             out.copy_(torch.tensor(self.corrupt(out.numpy(), self._step)))
 
     def _gather(
-        self, own: Mapping[Owners, Finding], report: StepReport
-    ) -> Exchanges[tuple[dict[Owners, Finding], Messages]]:
-        """Exchange results, findings and losses. Return the senders' findings and chunks."""
+        self, own: Mapping[Owners, Finding], figures: Sequence[float], report: StepReport
+    ) -> Exchanges[tuple[dict[Owners, Finding], Messages, Array]]:
+        """Exchange results and losses. Return the senders' findings and chunks, and all figures."""
         send = {}
         receive = {}
         count = len(self._inputs)
@@ -323,15 +366,15 @@ class DirectAllReduce:
                 send = dict.fromkeys(peers, results)
             elif self._rank not in owners:
                 receive[owners[0]] = [chunk.of(self._update) for chunk in chunks]
-        table, received = yield from self._all_gather(header, send, receive)
-        headers = table.tolist()
+        table, received = yield from self._all_gather(np.append(header, figures), send, receive)
+        headers = table[:, : len(header)].tolist()
         report.totals = [headers[gradient.ranks[0]][i] for i, gradient in enumerate(self._inputs)]
         found = {}
         for owners in self._chunks:
             *flags, failed = headers[owners[0]][count:]
             unusable = frozenset(i for i, flag in enumerate(flags) if flag)
             found[owners] = Finding(unusable, "rule" if failed else "")
-        return found, received
+        return found, received, table[:, len(header) :]
 
     # ------------------------------------------------------------ confirmation
 

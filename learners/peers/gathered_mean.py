@@ -28,7 +28,17 @@ class GatheredMean(DirectAllReduce):
     def run(self, report: StepReport, spare: Tensor | None = None) -> Exchanges[Tensor | None]:
         if self._traced or self._block.replicas > 1:
             return (yield from super().run(report, spare))
-        gradients = yield from self._gather_all(report)
+        gradients, checksums = yield from self._gather_all(report)
+        with np.errstate(over="ignore", invalid="ignore"):
+            squares = [float(values @ values) for values in gradients.values()]
+        self.checker.check(
+            self._step,
+            self._inputs,
+            report,
+            checksums=checksums,
+            losses=report.totals,
+            squares=squares,
+        )
         usable = {name: values for name, values in gradients.items() if np.isfinite(values).all()}
         report.rejected = tuple(name for name in gradients if name not in usable)
         report.skipped = quorum_reason(len(usable), self._block.quorum)
@@ -40,11 +50,12 @@ class GatheredMean(DirectAllReduce):
             report.gram = gram_matrix([*usable.values(), update])
         return self._update
 
-    def _gather_all(self, report: StepReport) -> Exchanges[dict[str, Array]]:
-        """Exchange the losses and the gradients. Return the latter by name, in the step's order."""
+    def _gather_all(self, report: StepReport) -> Exchanges[tuple[dict[str, Array], list[float]]]:
+        """Exchange the losses. Return the gradients in the step's order, and the checksums."""
+        checksum = float(self.checker.checksum())
         if self._transport.group.size == 1:
             report.totals = own_losses(self._inputs, report)
-            return {name: values.numpy() for name, values in self._own.items()}
+            return {name: values.numpy() for name, values in self._own.items()}, [checksum]
         count = len(self._inputs)
         sent: Counter[int] = Counter()
         places = {}  # the sender of each gradient, and its part of that rank's message
@@ -53,11 +64,12 @@ class GatheredMean(DirectAllReduce):
             first = 2 * count + sent[sender] * self._size
             places[gradient.name] = (sender, slice(first, first + self._size))
             sent[sender] += 1
-        message = np.zeros(count + (max(sent.values()) * self._size + 1) // 2)
+        message = np.zeros(count + (max(sent.values()) * self._size + 1) // 2 + 1)
+        message[-1] = checksum
         message[:count] = own_losses(self._inputs, report)
         for name, values in self._own.items():
             message.view(np.float32)[places[name][1]] = values.numpy()
         table, _ = yield from self._all_gather(message)
         report.totals = [table.item(sender, i) for i, (sender, _) in enumerate(places.values())]
         words = table.view(np.float32)
-        return {name: words[place] for name, place in places.items()}
+        return {name: words[place] for name, place in places.items()}, table[:, -1].tolist()

@@ -91,6 +91,9 @@ class PluginAllReduce(DirectAllReduce):
     def _sharded(self) -> bool:
         return False
 
+    def _shares_norms(self) -> bool:
+        return False
+
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
         super().begin(step, inputs, own)
         self._findings: dict[Owners, Finding] = {}

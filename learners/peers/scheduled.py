@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
+from learners.peers.step_checks import StepChecker
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport, complete, exchange_into
 from learners.reducers.compression import SparseChunk, add_chunks, sparsify, split_chunks, to_dense
 from learners.reducers.mixing import euclidean_norm
@@ -51,6 +52,7 @@ class ScheduledAllReduce:
             then compare digests of the update.
 
     Attributes:
+        checker: Checks each step before anything is added up.
         corrupt: Simulates an attack on this rank's update, given that and the step.
     """
 
@@ -69,6 +71,7 @@ class ScheduledAllReduce:
         self._all_gather = AllGather(transport)
         self._rank = transport.group.rank
         self._replicas = replicas
+        self.checker = StepChecker()
         self.corrupt: Callable[[Array, int], Array] | None = None
 
         last_ranks = range(transport.group.size - len(plan.members), transport.group.size)
@@ -105,7 +108,7 @@ class ScheduledAllReduce:
         """
         inputs = block.steps[step]
         summands = block.summands(inputs, self._replicas)
-        gradients = yield from self._collect(inputs, summands, own, report)
+        gradients = yield from self._collect(step, inputs, summands, own, report)
         used = len(inputs) - len(report.rejected)
         report.skipped = quorum_reason(used, block.quorum)
         if report.skipped:
@@ -146,6 +149,7 @@ class ScheduledAllReduce:
 
     def _collect(
         self,
+        step: int,
         inputs: Sequence[Contribution],
         summands: Sequence[Summand],
         own: Mapping[str, Tensor],
@@ -168,9 +172,18 @@ class ScheduledAllReduce:
 
         gradients = {name: values.numpy() for name, values in own.items()}
         norms = [euclidean_norm(gradients[c.name]) if c.name in own else 0.0 for c in inputs]
-        header = np.array([*own_losses(inputs, report), *norms])
+        header = np.array([*own_losses(inputs, report), *norms, float(self.checker.checksum())])
         headers, received = yield from self._all_gather(header, send, receive)
         _read_headers(inputs, headers, report)
+        stated = [report.metrics["norms"].get(gradient.name, math.nan) for gradient in inputs]
+        self.checker.check(
+            step,
+            inputs,
+            report,
+            checksums=headers[:, -1].tolist(),
+            losses=report.totals,
+            squares=[norm * norm for norm in stated],
+        )
         for sender, names in expected.items():
             arrays = [tensor.numpy() for tensor in received[sender]]
             gradients.update(zip(names, arrays, strict=True))
@@ -300,7 +313,7 @@ def _rounds_of(cell: int, own: AllReducePlan, plans: Sequence[AllReducePlan]) ->
 
 
 def _read_headers(inputs: Sequence[Contribution], headers: Array, report: StepReport) -> None:
-    """Report the losses and norms (ranks, 2 * gradients), and reject non-finite gradients."""
+    """Report the losses and norms (ranks, 2 * gradients + 1), and reject non-finite gradients."""
     report.totals = [float(headers[c.ranks[0], i]) for i, c in enumerate(inputs)]
     norms = {}
     for column, gradient in enumerate(inputs, len(inputs)):

@@ -31,6 +31,7 @@ from learners.peers.overlap import Ready
 from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce, WeighingAllReduce
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
+from learners.peers.step_checks import StepChecker, StepRefused
 from learners.peers.transport import (
     ExchangeFailed,
     Exchanges,
@@ -54,6 +55,7 @@ from workflow.averaging.blocks import (
     GradientShape,
     RankDescription,
     StepReport,
+    checked_norm,
 )
 from workflow.averaging.plans import AllReducePlan, Replica
 from workflow.digests import digest_of
@@ -175,6 +177,7 @@ class Worker:
         self._transport: Transport | None = None
         self._channel: Transport | None = None  # the same, with any checksums
         self._reduction: CollectiveMean | DirectAllReduce | ScheduledAllReduce | None = None
+        self._checker = StepChecker()
         self._outgoing: list[Tensor] = []  # buffers for this rank's gradients
 
         # Of the current or last block:
@@ -212,6 +215,14 @@ class Worker:
         """Compute a gradient and discard it."""
         if self._learner is not None:
             self._learner.warm_up(batch)
+
+    def gradient_norm(self, batch: Any) -> float:
+        """Compute a gradient, and return its `checked_norm`."""
+        assert self._learner is not None
+        out = torch.empty(self._learner.shape(batch, None).size, device=self._learner.device)
+        terms, _ = self._learner.gradient(next(gathered([batch])), self.name, out, None)
+        norm = float(torch.linalg.vector_norm(out, dtype=torch.float64))
+        return checked_norm(terms["total"], norm * norm)
 
     def repeat(self, example: Any) -> str:
         """See `Adapter.repeat`."""
@@ -272,6 +283,7 @@ class Worker:
         transport = self._transport
         assert transport is not None
         transport.connect(endpoints)
+        self._checker = StepChecker(None if self._learner is None else self._learner.checksum)
         if transport.group.collective:
             self._reduction = CollectiveMean(transport, self._shape)
             return
@@ -424,14 +436,19 @@ class Worker:
         batches = self._load(items)
         reports = []
         fault = None
+        objection = None
         try:
             self._prepare_reduction(block)
             for step in block.steps:
+                carried = {**self._carried}
                 report = yield from self._step(transport, block, step, batches)
                 report.ended_s = time.perf_counter() - began
                 reports.append(report)
                 if report.skipped:
                     break
+        except StepRefused as e:
+            objection = e.objection
+            self._carried = carried
         except Exception as e:
             self._disconnect()  # so that no peer keeps waiting
             fault = self._fault(e)
@@ -443,7 +460,9 @@ class Worker:
         result = BlockReport(
             steps=reports,
             fault=fault,
+            objection=objection,
             weights=weights,
+            checksum=float(self._checker.checksum()) if readable else 0.0,
             sent_bytes=transport.sent_bytes,
             total_s=time.perf_counter() - began,
             overhead_s=saving_s + time.perf_counter() - stopped,
@@ -475,6 +494,9 @@ class Worker:
 
     def _prepare_reduction(self, block: Block) -> None:
         reduction = self._reduction
+        assert reduction is not None
+        self._checker.checks = block.checks
+        reduction.checker = self._checker
         if isinstance(reduction, DirectAllReduce):
             reduction.prepare(block)
         if isinstance(reduction, PluginAllReduce) and self._aggregation.compression is not None:

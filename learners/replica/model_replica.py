@@ -28,6 +28,7 @@ from learners.replica.pretrained import load_pretrained
 from learners.runtime.environment import deterministic_torch, torch_threads
 from learners.state.average import WeightAverage
 from learners.state.buffers import Buffers
+from learners.state.checksum import WeightChecksum
 from learners.state.layout import FlatLayout
 from learners.state.restrictions import check_gradients_only
 from learners.state.snapshots import (
@@ -157,6 +158,7 @@ class ModelReplica:
             check_gradients_only(self._gradients_only, self._network, self._optimizer_plugin)
         self._optimizer = OptimizerState(self._optimizer_plugin, self._parameters)
         self._buffers = Buffers(self._network)
+        self._checksum = WeightChecksum(self._network)
         self._average = WeightAverage(self._parameters, self._ema) if self._ema else None
         self._layout = FlatLayout(
             self._parameters.values(),
@@ -250,6 +252,10 @@ class ModelReplica:
     def digest(self) -> str:
         """Hash the names, dtypes, shapes and bytes of the parameters and buffers."""
         return digest_of({} if self._has_blank_state() else view_weights(self._network))
+
+    def checksum(self) -> Tensor:
+        """Return a quick checksum of the same, on their device; see `WeightChecksum`."""
+        return self._checksum() if self.size else torch.zeros((), dtype=torch.float64)
 
     def _is_blank(self, state: Mapping[str, Array]) -> bool:
         """Return whether a state stands for the initial weights of a network with lazy layers.

@@ -1,5 +1,6 @@
 """Defects of a learner's hardware, and of the user's code, on the simulated cluster."""
 
+import math
 from dataclasses import dataclass
 
 import torch
@@ -11,6 +12,8 @@ from learners.peers.transport import ExchangeFailed
 IN_COMPUTATION = ("exception", "device error", "failed update")
 ON_LINKS = ("no route", "black hole", "garbled", "truncated")
 HARDWARE = (*IN_COMPUTATION, *ON_LINKS, "broken link", "slow")
+# These set in like those, but raise no error. A `single` one spoils only one result.
+QUIET = ("corrupt weight", "corrupt update", "huge gradient", "lasting NaN")
 # These end the run: an error that follows a micro-batch, or one that hits all learners.
 OF_THE_USER = ("bad batch", "device assert", "bad optimizer", "no network")
 EVERYWHERE = ("slow warm-up", "slow validation", "busy driver")
@@ -25,6 +28,7 @@ class Defect:
     peer: str  # at the other end of a broken link
     once: bool
     spare: bool  # whether the cluster has other hardware for the learner
+    single: bool = False
 
 
 class Injector:
@@ -33,6 +37,7 @@ class Injector:
     def __init__(self, defect, cluster):
         self.defect, self._cluster = defect, cluster
         self.active = False
+        self.spoilt = 0  # results
         self._first = None  # the actor that had it first
         self._broken, self._seen = set(), set()  # actors without a GPU context; (actor, method)
 
@@ -44,9 +49,26 @@ class Injector:
         def call(learner, *arguments):
             if (actor := self._cluster.running) is not None:
                 self._before(actor, method, arguments)
-            return function(learner, *arguments)
+            result = function(learner, *arguments)
+            if actor is not None and self._has(actor, *QUIET):
+                self._spoil(actor, learner, method, result)
+            return result
 
         return call
+
+    def _spoil(self, actor, learner, method, result):
+        kind = self.defect.kind
+        if method != ("step" if kind == "corrupt update" else "_backward"):
+            return
+        if self.defect.single and self.spoilt:
+            return
+        self.spoilt += 1
+        if kind.startswith("corrupt"):
+            learner.parameters()[-1].data += 3
+        else:
+            terms, flat = result
+            flat.mul_(self._cluster.rng.choice([1e6, 2.0**96]) if "huge" in kind else math.nan)
+            terms["total"] *= 1 if "huge" in kind else math.nan
 
     def _has(self, actor, *kinds):
         defect = self.defect

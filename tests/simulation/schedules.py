@@ -87,6 +87,7 @@ LATER_OPTIONS = {
     "rings of replicas, votes": (3, (*RING, VOTES)),
     "meshes of replicas": (1, ("reducer.replicas=3", "reducer.count=3", MESH)),
 }
+QUIET_SEEDS = 2_000_000  # from here on, one learner has one of `defects.QUIET`
 COLLECTIVE = "cluster.scheme=gloo_collective"
 
 
@@ -183,9 +184,36 @@ def draw_defect(rng, option, learners):
 
 def draw(seed):
     rng = random.Random(seed)
-    option = rng.choice(["mean", "mean", *OPTIONS] if seed < LATER_SEEDS else [*LATER_OPTIONS])
+    if seed < QUIET_SEEDS:
+        options = ["mean", "mean", *OPTIONS] if seed < LATER_SEEDS else [*LATER_OPTIONS]
+        return draw_schedule(seed, rng, rng.choice(options))
+    without_attack = [name for name in OPTIONS | LATER_OPTIONS if "with" not in name]
+    option = rng.choice(8 * ["mean"] + without_attack)
+    schedule = draw_schedule(seed, rng, option, fewest=2)
+    learners = count_of(schedule)
+    defect = defects.Defect(
+        rng.choice(defects.QUIET),
+        step=rng.randrange(5),
+        learner=f"learner-{rng.randrange(learners)}",
+        peer="",
+        once=rng.random() < 0.3,
+        spare=rng.random() < 0.3,
+        single=rng.random() < 0.4,
+    )
+    # Nothing shows a change of the weights while their learner is the only one left.
+    witnesses = learners - 1 - len({fault.actor for fault in schedule.faults} - {defect.learner})
+    unseen = witnesses < 1 and defect.kind.startswith("corrupt")
+    return replace(schedule, defect=defect, faults=() if unseen else schedule.faults)
+
+
+def count_of(schedule):
+    (setting,) = (one for one in schedule.settings if one.startswith("learners.count="))
+    return int(setting.partition("=")[2])
+
+
+def draw_schedule(seed, rng, option, fewest=1):
     least, settings = (OPTIONS | LATER_OPTIONS)[option]
-    learners = rng.randint(least, 5)
+    learners = rng.randint(max(least, fewest), 5)
     parts = learners if is_robust(option) else rng.randint(1, 3)
     work = (
         f"replay.micro_batches={parts}",
@@ -324,7 +352,11 @@ def check_blame(schedule, summary, events):
     """No honest learner is named or excluded, and none is replaced for being slow."""
     defect = schedule.defect
     faulty = {"learner-0"} if "with" in schedule.option else set()
-    if defect and defect.kind in defects.HARDWARE and defect.kind != "broken link":
+    if (
+        defect
+        and defect.kind in (*defects.HARDWARE, *defects.QUIET)
+        and defect.kind != "broken link"
+    ):
         faulty.add(defect.learner)
     if defect and defect.kind == "device assert":  # an only learner cannot be told from its data
         faulty |= {e["learner"] for e in events if "it raised a GPU error" in e.get("why", "")}

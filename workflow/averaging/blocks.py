@@ -1,13 +1,14 @@
 """Blocks: consecutive training steps that the ranks of a group run without the driver.
 
 A rank is a learner, or a reducer, which computes no gradient. It applies an update only once that
-is complete and, if any rank is distrusted, confirmed by all. After a fault the ranks therefore
-differ by at most one step, and the driver commits the steps that they finished.
+is complete, checked and, if any rank is distrusted, confirmed by all. After a fault the ranks
+therefore differ by at most one step, and the driver commits the steps that they finished.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -73,6 +74,39 @@ class Summand(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Checks:
+    """What the ranks check in each step; see `learners.peers.step_checks`.
+
+    Attributes:
+        weights: Whether the learners' weights must be equal.
+        gradients: Whether a gradient is suspect if it is not finite, or far larger than its peers.
+        usual_norm: That of the last step's gradients, for a step that one learner computes alone.
+        cleared: The (step, micro-batch) of such gradients that are known to follow from the data.
+        accepted_norm: No gradient up to this norm is suspect.
+        accepts_nan: Nor is NaN.
+    """
+
+    weights: bool = False
+    gradients: bool = False
+    usual_norm: float = 0.0
+    cleared: tuple[tuple[int, int], ...] = ()
+    accepted_norm: float = 0.0
+    accepts_nan: bool = False
+
+
+class Objection(NamedTuple):
+    """Why the ranks ended a block before the update of a step."""
+
+    checksums: tuple[float, ...] = ()  # of the weights by rank, if they differ; 0 for a reducer
+    norms: tuple[tuple[int, float], ...] = ()  # of the suspect gradients, with their positions
+
+
+def checked_norm(loss: float, square: float) -> float:
+    """Return a gradient's norm from its square, or NaN if that or the loss is not a number."""
+    return math.sqrt(square) if math.isfinite(loss) and square >= 0 else math.nan
+
+
+@dataclass(frozen=True, kw_only=True)
 class Block:
     """The work that all ranks of a group receive.
 
@@ -92,6 +126,7 @@ class Block:
         shards: The number of optimizer shards, or 0 if each learner runs the whole optimizer.
         atomic: The block changes state that only one rank holds, so a fault undoes all its steps.
         hashed: Whether the learners report a digest of their weights at the end.
+        checks: What they check in each step.
         traced: Whether all ranks hash all that they send and receive, which locates a dispute.
         disputes: Pairs of ranks that ignore each other's digests.
         queued: It was sent during the previous block. Only a rank that finished that one runs it.
@@ -111,6 +146,7 @@ class Block:
     shards: int = 0
     atomic: bool = False
     hashed: bool = True
+    checks: Checks = Checks()
     traced: bool = False
     disputes: tuple[tuple[int, int], ...] = ()
     queued: bool = False
@@ -177,6 +213,8 @@ class StepReport:
             that it sent. None if it sent none, or no rank sees the individual gradients.
         metrics: Otherwise, its fields of the `reduce/update` event.
         lr: The learning rate, if known.
+        checksum: Of the weights before the update, if the learners compared them.
+        usual_norm: The median norm of the learners' gradients, if they checked those.
         busy_s: Time spent on exchange and aggregation.
         ended_s: Time from the start of the block to the end of the step.
     """
@@ -189,6 +227,8 @@ class StepReport:
     gram: Array | None = None
     metrics: dict[str, Any] = field(default_factory=dict)
     lr: float | None = None
+    checksum: float = 0.0
+    usual_norm: float = 0.0
     busy_s: float = 0.0
     ended_s: float = 0.0
 
@@ -233,7 +273,9 @@ class BlockReport:
 
     steps: Sequence[StepReport] = ()
     fault: Fault | None = None
+    objection: Objection | None = None  # to the next step
     weights: str = ""  # digest after the last of them
+    checksum: float = 0.0  # of the same weights, if they are compared
     sent_bytes: int = 0
     total_s: float = 0.0
     overhead_s: float = 0.0  # for hashing the weights, and for saving them in an atomic block

@@ -34,7 +34,9 @@ EVENTS = (
     "vote/excluded",
 )
 MOVED = "moved to another host"
-DELIBERATE = (MOVED, MISPLACED, NOT_STARTED)  # begin the reasons for a loss that is no failure
+RENEWED = "all learners get new processes"
+# These begin the reasons for a loss that is no failure.
+DELIBERATE = (MOVED, MISPLACED, NOT_STARTED, RENEWED)
 TIMEOUT = re.compile(r"^unresponsive|^stalled for|killed after no response")
 # Replacements that are deliberate, or follow from a fault that is reported by itself
 CONSEQUENCE = re.compile(f"^({'|'.join(DELIBERATE)})|its weights|^it hung in|died while connecting")

@@ -20,6 +20,7 @@ from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.data_parallel import DataParallelPlanner
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
+from workflow.training.planners.soundness import Soundness
 from workflow.training.planners.trust import Trust
 from workflow.training.planners.votes import VotePlanner
 from workflow.training.protocols import ModelTrainer
@@ -73,6 +74,14 @@ def build_trainer(
                 always_ballots=partial_sums or asked.use is not None or not plan.works_in_place,
                 past=past,
             )
+        trust = Trust(
+            driver,
+            learners,
+            reducers,
+            rule=rule,
+            evidence=votes.coordinator.evidence if votes else None,
+            copies=asked.replicas,
+        )
         return DataParallelPlanner(
             driver,
             config,
@@ -92,13 +101,12 @@ def build_trainer(
                 past=past,
             ),
             votes=votes,
-            trust=Trust(
+            trust=trust,
+            soundness=Soundness(
                 driver,
                 learners,
-                reducers,
-                rule=rule,
-                evidence=votes.coordinator.evidence if votes else None,
-                copies=asked.replicas,
+                tolerated=trust.tolerated,
+                rechecks=not plan.attacks,  # an experiment measures what the rule withstands
             ),
             quorum=plan.configured_quorum,
             needed=plan.learners_per_step,

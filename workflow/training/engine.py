@@ -152,7 +152,7 @@ class StepEngine(StepRecorder):
         provisional = self._provisional
         self._provisional = Provisional()
         all_finished = replies.complete() and len(review.steps) == length
-        provisional.settle(confirmed=all_finished and not replies.failed())
+        provisional.settle(confirmed=all_finished and review.agreed and not replies.failed())
         if review.steps:
             self._failures = []
             self._rewound = False  # these steps have replaced any lost state

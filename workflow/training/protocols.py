@@ -132,6 +132,7 @@ class Review:
         steps: Those that count, even if a later one failed.
         explained: Whether the cause of a failure is known, so that the next plan avoids it.
         failed_batches: References to the micro-batches whose gradient raised an error, by rank.
+        agreed: Whether the learners ended with equal weights, as far as is known.
         step_s: The duration of a step, or 0 if the block does not show it.
         overhead_s: The time that any block takes besides its steps.
         finish: Is called after the steps have been recorded.
@@ -140,6 +141,7 @@ class Review:
     steps: Sequence[StepResult] = ()
     explained: bool = False
     failed_batches: Mapping[int, Any] = field(default_factory=dict)
+    agreed: bool = True
     step_s: float = 0.0
     overhead_s: float = 0.0
     finish: Callable[[], None] = lambda: None

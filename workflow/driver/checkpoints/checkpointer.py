@@ -45,6 +45,7 @@ from workflow.state.checkpoint import (
     write_weights,
 )
 from workflow.state.frame_writer import run_here
+from workflow.training.membership.weight_agreement import DISPUTED
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -65,7 +66,7 @@ class RunSnapshot(DataSnapshot):
     interim: bool = False  # the run stops between two of its regular comparisons
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     source: str = ""  # the learner that supplies the weights
-    digest: str = ""  # of the majority's weights; "" if no learner reported one
+    digest: str = ""  # see `WeightAgreement.request_digest`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -280,7 +281,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _digest_arrived(self, snapshot: RunSnapshot, digest: str) -> None:
         snapshot.digest = digest
-        if digest:
+        if digest and digest != DISPUTED:
             self._unwritten = snapshot
         self._arrived(snapshot, DIGEST)
 
@@ -302,6 +303,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         try:
             state = run.executor.fetch(snapshot.weights)
             digest = digest_of_weights(state)
+            if snapshot.digest == DISPUTED:  # the next step resolves it
+                raise CheckpointError("The learners' weights differ, and no majority agrees.")
             if digest != (snapshot.digest or digest):
                 run.learners.doubt(snapshot.source)
                 raise CheckpointError(

@@ -1,7 +1,8 @@
-"""Find out whether an exception follows the learner or the data, by repeating the call on others.
+"""Find out whether a fault follows the learner or the data, by repeating the call on others.
 
-A learner is at fault if more learners succeed than may be Byzantine. Otherwise the error is the
-user's, and ends the run. Training pauses meanwhile, so that all learners have the same weights.
+A learner is at fault if more learners succeed than may be Byzantine. Otherwise an exception is the
+user's and ends the run, and a suspect result counts. Training pauses meanwhile, so that all
+learners have the same weights.
 """
 
 from __future__ import annotations
@@ -24,17 +25,20 @@ MAX_FAILURES = 3  # so many further learners may fail before an error counts as 
 
 @dataclass(eq=False, kw_only=True)
 class FailedCall:
-    """A call that raised an exception.
+    """A call that raised an exception, or gave a suspect result.
 
     Attributes:
         method: What to call on other learners, or "" if no call can repeat the work.
         arguments: The arguments of that call.
         payloads: The number of values that it returns after the first.
         errors: The exception's text, by the learners that raised one.
-        give_up: Ends the run with the exception.
+        give_up: Ends the run with the exception, or accepts the suspect result.
+        suspicion: Says what is suspect about that result, or is empty for an exception.
+        confirms: Returns whether another learner's result is the same.
         on_device: Whether a learner has lost its GPU context, and so may any other that tries.
         passed: The learners on which the call succeeded.
         failures: The number of other learners on which it failed.
+        confirmed: Those that gave the suspect result too.
     """
 
     method: str
@@ -42,9 +46,12 @@ class FailedCall:
     payloads: int = 0
     errors: dict[ActorHandle, str]
     give_up: Callable[[], None]
+    suspicion: str = ""
+    confirms: Callable[[Any], bool] = lambda result: False
     on_device: bool = False
     passed: list[ActorHandle] = field(default_factory=list)
     failures: int = 0
+    confirmed: list[ActorHandle] = field(default_factory=list)
 
 
 class ErrorReproducer:
@@ -92,15 +99,16 @@ class ErrorReproducer:
             failed = self._undecided[0]
             candidates = self._candidates(failed)
             tolerated = self.tolerated()
+            outvoted = len(failed.passed) >= len(failed.errors) + len(failed.confirmed)
             if len(failed.passed) > tolerated:
                 self._blame_learners(failed)
-            elif failed.failures >= MAX_FAILURES + tolerated:
+            elif failed.failures >= MAX_FAILURES + tolerated or len(failed.confirmed) > tolerated:
                 self._give_up(failed)
             elif candidates:
                 self._repeat_on(candidates[0], failed)
             elif failed.method and self._learners.expects_learner():
                 return
-            elif len(failed.passed) >= len(failed.errors) or self._first_fault_of_only_gpu(failed):
+            elif outvoted or self._first_fault_of_only_gpu(failed):
                 self._blame_learners(failed)
             else:
                 self._give_up(failed)
@@ -114,7 +122,7 @@ class ErrorReproducer:
             return []
         with_errors = self._learners_with_errors()
         hosts = {node.host for node in with_errors}
-        tried = with_errors.union(failed.passed)
+        tried = with_errors.union(failed.passed, failed.confirmed)
         others = [member for member in self._learners.able() if member.node not in tried]
         return sorted(others, key=lambda m: (m.behind is not None, m.node.host in hosts))
 
@@ -141,12 +149,16 @@ class ErrorReproducer:
         )
         self._repetition = self._driver.dispatcher.expect(
             call,
-            lambda _: failed.passed.append(node),
+            partial(self._on_result, failed, node),
             on_failure,
             within_s=self._driver.patience_s,
             slow_s=learners.time_allowed_s(member, failed.method),
             raised=on_failure,
         )
+
+    def _on_result(self, failed: FailedCall, node: ActorHandle, result: Any) -> None:
+        witnesses = failed.confirmed if failed.confirms(result) else failed.passed
+        witnesses.append(node)
 
     def _on_state_copied(self, step: int, state: Any) -> None:
         self._copying = False
@@ -162,6 +174,8 @@ class ErrorReproducer:
         failed.failures += 1
         if isinstance(error, NodeLost) and not was_raised(error):
             self._learners.lose(node, error)
+        elif failed.suspicion:  # the suspect has computed this call without an exception
+            self._learners.blame(node, f"it raised {describe_error(original(error))}"[:300])
         else:
             self._note_error(failed, node, error)
 
@@ -175,10 +189,15 @@ class ErrorReproducer:
         self._undecided.remove(failed)
         what = "an error that other learners did not have" if failed.passed else "a GPU error"
         for node, why in failed.errors.items():
-            self._learners.blame(node, f"it raised {what}: {why.splitlines()[0]}")
+            self._learners.blame(
+                node, failed.suspicion or f"it raised {what}: {why.splitlines()[0]}"
+            )
 
     def _give_up(self, failed: FailedCall) -> None:
-        self._undecided.clear()
+        if failed.suspicion:
+            self._undecided.remove(failed)
+        else:
+            self._undecided.clear()
         failed.give_up()
 
 

@@ -11,7 +11,8 @@ other place for it, the run goes on without it.
     weight_agreement.py    which weights the majority has
     state_transfer.py      copying them to a learner
     validation_calls.py    calls that evaluate the model
-    error_reproducer.py    whether an exception is a learner's fault
+    divergence.py          whose weights are right if they differ
+    error_reproducer.py    whether an exception or a suspect gradient is a learner's fault
     fault_record.py        whether a learner's faults keep returning
 """
 
@@ -23,7 +24,7 @@ from collections.abc import Callable, Mapping, Set
 from functools import partial
 from typing import Any
 
-from workflow.diagnosis.collector import DELIBERATE
+from workflow.diagnosis.collector import DELIBERATE, RENEWED
 from workflow.errors import (
     BillowError,
     ConfigError,
@@ -41,7 +42,7 @@ from workflow.training.membership.learner_registry import WARM_UP, LearnerRegist
 from workflow.training.membership.provisional import Provisional
 from workflow.training.membership.state_transfer import StateTransfer
 from workflow.training.membership.validation_calls import ValidationCalls
-from workflow.training.membership.weight_agreement import WeightAgreement
+from workflow.training.membership.weight_agreement import WeightAgreement, no_majority
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class LearnerGroup(LearnerRegistry):
         least: The number of learners that training needs; by default all.
 
     Attributes:
+        compares_weights: The argument `compare_weights`.
         slots: The first learners' names, which name a step's gradients whoever computes them.
         initial_state: Refers to the state before the first step, once training has begun.
         example: Refers to a micro-batch on which new learners warm up.
@@ -99,7 +101,7 @@ class LearnerGroup(LearnerRegistry):
         self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._start = start
-        self._compare_weights = compare_weights
+        self.compares_weights = compare_weights
         self._local = local
         self._least = len(names) if least is None else least
 
@@ -233,10 +235,11 @@ class LearnerGroup(LearnerRegistry):
             return
         self.digest, count = Counter(digests.values()).most_common(1)[0]
         self._agreement.record(digests)
-        if count == len(digests) or not self._compare_weights:
+        if count == len(digests) or not self.compares_weights:
             return
         if 2 * count <= len(digests):
-            raise self._agreement.divergence_error(digests)
+            self._journal.write("learner/diverged", step=self.steps - 1, why="no majority")
+            raise no_majority(self.steps - 1, sorted(digests))
         step = self.steps - 1
         diverged = [name for name, digest in digests.items() if digest != self.digest]
         for name in diverged:
@@ -268,6 +271,18 @@ class LearnerGroup(LearnerRegistry):
     def rewind(self) -> None:
         """Roll all learners back to the newest checkpoint."""
         self._transfer.rewind()
+
+    def return_to_saved_state(self) -> None:
+        """Give up the weights of all learners. Call this during `hold`."""
+        self._agreement.forget_all()
+        self.invalidate(self.members.keys())
+
+    def renew(self, why: str) -> None:
+        """Replace the processes of all learners, without blame. They load `saved_state`."""
+        self._agreement.forget_all()
+        for member in [*self.members.values()]:
+            if not member.starting:
+                self._replace(member.node, f"{RENEWED}, because {why}", points=0)
 
     def invalidate(self, names: Set[str]) -> None:
         """Have learners copy a peer's state, as soon as they respond, before they train again."""

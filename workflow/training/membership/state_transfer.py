@@ -109,6 +109,7 @@ class StateTransfer:
         Later steps must be repeated, unless the optimizer's shards still hold the weights.
         """
         self._agreement.forget_all()
+        self._learners.doubted.clear()
         why = "no trusted learner can confirm its weights"
         for other in self._learners.able():
             if other is not member:

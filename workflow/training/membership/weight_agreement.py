@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,8 @@ from workflow.runtime.executor import ActorHandle
 from workflow.training.membership.learner_registry import LearnerRegistry
 
 log = logging.getLogger(__name__)
+
+DISPUTED = "disputed"  # in place of a digest: the learners' weights differ, without a majority
 
 
 class WeightAgreement:
@@ -41,17 +43,6 @@ class WeightAgreement:
     def forget_all(self) -> None:
         self._reported.clear()
 
-    def divergence_error(self, digests: Mapping[str, str]) -> QuorumError:
-        """Journal that the current digests have no majority, and return the error for that."""
-        step = self._learners.steps - 1
-        why = ", ".join(f"{name} has {digest[:8]}" for name, digest in sorted(digests.items()))
-        self._driver.journal.write("learner/diverged", step=step, why=why)
-        return QuorumError(
-            f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
-            "Check that the model and optimizer are deterministic and change weights only in "
-            "the optimizer step. On mixed hardware, set reducer.sends=weights."
-        )
-
     def doubt(self, name: str) -> None:
         """Stop using a learner as a source of state."""
         why = "returned weights that differ from the majority's"
@@ -61,8 +52,9 @@ class WeightAgreement:
         self._learners.doubted.add(name)
 
     def request_digest(self, take: Callable[[str], None]) -> None:
-        """Call `take` with the majority weight digest of the in-sync learners, or "" if none.
+        """Call `take` with the majority weight digest of the in-sync learners.
 
+        Without a majority it gets DISPUTED if the digests differ, and "" if too few are known.
         Dead learners count with the digest they reported for the current step; otherwise a
         Byzantine worker could outvote the last honest one. Unresponsive learners are killed.
         """
@@ -81,11 +73,12 @@ class WeightAgreement:
         def on_reply(name: str, digest: str) -> None:
             nonlocal delivered
             replies[name] = digest
-            most_common, count = Counter([*of_absent, *replies.values()]).most_common(1)[0]
+            counts = Counter([*of_absent, *replies.values()])
+            most_common, count = counts.most_common(1)[0]
             agreed = most_common if 2 * count > voters else ""
             if not delivered and (agreed or len(replies) == len(asked)):
                 delivered = True
-                take(agreed)
+                take(agreed or (DISPUTED if len(counts.keys() - {""}) > 1 else ""))
 
         def on_failure(node: ActorHandle, error: Exception) -> None:
             learners.failed(node, error)
@@ -155,3 +148,12 @@ class DigestCheck:
     def _compare(self) -> None:
         if self._expected is not None and self._actual is not None:
             self._done(self._expected in ("", self._actual), self._actual)
+
+
+def no_majority(step: int, names: Sequence[str]) -> QuorumError:
+    """Return the error for learners whose weights cannot be kept equal."""
+    return QuorumError(
+        f"The weights of {', '.join(names)} diverged at step {step} and no majority agrees. "
+        "Check that the model and optimizer are deterministic and change weights only in "
+        "the optimizer step. On mixed hardware, set reducer.sends=weights."
+    )

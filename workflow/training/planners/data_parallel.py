@@ -1,7 +1,7 @@
 """Plan blocks in which every learner holds the whole model, and review their reports.
 
 plan:    choose the ranks -> their roles -> connect them -> assign the micro-batches -> request
-review:  count the finished steps -> read the reports -> learn from any fault
+review:  count the finished steps -> read the reports -> learn from any fault or objection
 """
 
 from __future__ import annotations
@@ -15,7 +15,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from workflow.averaging.blocks import Block, BlockReport, CarriedKeys, Contribution, FaultKind
+from workflow.averaging.blocks import (
+    Block,
+    BlockReport,
+    CarriedKeys,
+    Checks,
+    Contribution,
+    FaultKind,
+)
 from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
@@ -27,6 +34,7 @@ from workflow.training.planners.handshake import Connector
 from workflow.training.planners.links import LinkTester
 from workflow.training.planners.pace import PaceWatch, Work
 from workflow.training.planners.reports import Assignment, ReportReader, skipped_step
+from workflow.training.planners.soundness import Soundness, Verdict
 from workflow.training.planners.timeouts import BlockTimeouts
 from workflow.training.planners.trust import Roles, Trust
 from workflow.training.planners.votes import VotePlanner
@@ -41,7 +49,7 @@ MAX_STEPS = 64  # per block
 BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
 COLLECTIVE_BLOCK_S = 1.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
-HASH_S = 60.0  # between comparisons of the weights, if each step's sum is confirmed anyway
+HASH_S = 60.0  # between the journal's digests of the weights, under the collective mean
 
 
 class DataParallelPlanner:
@@ -57,6 +65,7 @@ class DataParallelPlanner:
         dealer: Assigns micro-batches, unless there are `votes`.
         votes: Assigns them with voting.
         trust: Chooses the aggregators.
+        soundness: Chooses the checks of each step, and acts on them.
         quorum: The number of gradients that `reducer.quorum` asks for.
         needed: The number of learners that a step needs, while none is known to be faulty.
         rule_for: Returns the rule for fewer learners than the configured one needs.
@@ -76,6 +85,7 @@ class DataParallelPlanner:
         dealer: Dealer,
         votes: VotePlanner | None,
         trust: Trust,
+        soundness: Soundness,
         quorum: int,
         needed: int,
         rule_for: Callable[[int], Rule],
@@ -92,6 +102,7 @@ class DataParallelPlanner:
         self._dealer = dealer
         self._votes = votes
         self._trust = trust
+        self._soundness = soundness
         self._quorum = quorum
         self._needed = needed
         self._rule_for = rule_for
@@ -142,7 +153,7 @@ class DataParallelPlanner:
             return None
 
         timeout_s, early = self._choose_timeout(step_s)
-        block = self._empty_block(roles, timeout_s)
+        block = self._empty_block(roles, first.step, timeout_s)
         assignment = self._assign(block, names, steps)
         if not assignment.block.steps and self._votes is not None:
             vote = self._votes.collect(first)
@@ -173,6 +184,7 @@ class DataParallelPlanner:
             number=self._group.attempt + 1,
             timeout_s=timeout_s,
             hashed=self._must_hash(),
+            checks=self._soundness.checks(steps[0].step),
             queued=True,
         )
         # The reports of the running block may name a micro-batch of the next step.
@@ -249,7 +261,7 @@ class DataParallelPlanner:
             reducers=self.reducers.wanted,
         )
 
-    def _empty_block(self, roles: Roles, timeout_s: float) -> Block:
+    def _empty_block(self, roles: Roles, first: int, timeout_s: float) -> Block:
         """Return the next block, without its steps."""
         return Block(
             number=self._group.attempt + 1,
@@ -263,6 +275,7 @@ class DataParallelPlanner:
             shards=self._carried.shards,
             atomic=bool(self._carried.shards or self._carried.residuals),
             hashed=self._must_hash(),
+            checks=self._soundness.checks(first),
         )
 
     def _lowered_rule(self) -> Rule | None:
@@ -317,6 +330,7 @@ class DataParallelPlanner:
             steps={step.step: inputs},
             unverified=tuple(sorted(vote.unverified)),
             rule=self._votes.rule,
+            checks=Checks(),  # the ballots have compared weights and gradients
         )
         missing = {step.step: sorted(vote.digests.keys() - vote.gradients)}
         return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
@@ -368,14 +382,19 @@ class DataParallelPlanner:
         out_of_sync = set(range(len(replies.nodes))).difference(in_sync)
         self._learners.invalidate({replies.nodes[rank].name for rank in out_of_sync})
 
+        sound = [rank for rank in in_sync if rank not in spoilt]
+        rolled_back = assignment.block.atomic and replies.failed()
+        stopped = {} if rolled_back else {rank: reports[rank] for rank in sound if rank in reports}
+        verdict = self._soundness.judge(assignment, stopped)
+
         review = Review()
         if finished:
             self._timeouts.in_row = 0
             typical = _typical_rank({rank: reports[rank] for rank in in_sync})
             review = self._reader.read(assignment, replies, typical, self._connector.schedule)
-            sound = [rank for rank in in_sync if rank not in spoilt]
-            review.finish = partial(self._on_committed, assignment, replies, sound, review.steps)
             self._links.note_progress()
+        review.agreed = not verdict.checksums
+        review.finish = partial(self._finish, assignment, replies, sound, review.steps, verdict)
         if replies.failed():
             failed_step = min(assignment.block.steps) + finished
             review.explained = self._learn_from(assignment, replies, failed_step)
@@ -384,7 +403,7 @@ class DataParallelPlanner:
                 for rank, fault in replies.faults.items()
                 if fault.is_error() and fault.part is not None
             }
-        elif assignment.vote is None and replies.complete():
+        elif assignment.vote is None and replies.complete() and finished:
             self._watch_pace(assignment.block, replies)
         return review
 
@@ -406,14 +425,30 @@ class DataParallelPlanner:
             log.warning("%s slows training down, because %s.", node.name, why)
             self._learners.add_suspect(node.name, why)
 
-    def _on_committed(
+    def _finish(
         self,
         assignment: Assignment,
         replies: Replies,
         in_sync: Sequence[int],
         steps: Sequence[StepResult],
+        verdict: Verdict,
     ) -> None:
         """Bring the groups up to date, once the engine has recorded a block's steps."""
+        if steps:
+            digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
+            if verdict.checksums:  # none is the run's digest until the verdict is carried out
+                digests = dict.fromkeys(digests, "")
+            self._on_committed(assignment, replies, digests, steps)
+        if not self._group.busy():  # otherwise the first step of the queued block finds the same
+            self._soundness.carry_out(verdict)
+
+    def _on_committed(
+        self,
+        assignment: Assignment,
+        replies: Replies,
+        digests: Mapping[str, str],
+        steps: Sequence[StepResult],
+    ) -> None:
         last = steps[-1]
         last_step = last.event["step"]
         skipped = bool(last.event["reason"])  # a skipped step ends its block
@@ -431,7 +466,6 @@ class DataParallelPlanner:
             self._learners.example_works = True
         self._reader.journal_block(assignment, replies, len(steps))
 
-        digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
         self._learners.advance(len(steps), digests)
         if self._votes is not None:
             if len(set(digests.values())) > 1:

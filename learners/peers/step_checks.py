@@ -1,0 +1,115 @@
+"""Check in every step, before its update, that the learners are sound.
+
+The figures travel with messages that the ranks exchange anyway: each learner's checksum of its
+weights, and each gradient's loss and norm. All ranks see the same figures, so all of them either
+apply the step or end their block with the same `Objection`. They stay connected.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import sys
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from workflow.averaging.blocks import Checks, Contribution, Objection, StepReport, checked_norm
+
+FAR_LARGER = 100.0  # times the median norm of the learners' gradients
+PIECE = 2**22  # values that a CPU squares at once, which limits the rounding error
+
+
+class StepRefused(Exception):
+    """The ranks do not apply a step."""
+
+    def __init__(self, objection: Objection) -> None:
+        super().__init__(objection)
+        self.objection = objection
+
+
+class StepChecker:
+    """Checks the steps of one group.
+
+    Args:
+        checksum: Returns that of this rank's weights, or None if it holds none.
+
+    Attributes:
+        checks: Those of the current block.
+    """
+
+    def __init__(self, checksum: Callable[[], Tensor] | None = None) -> None:
+        self.checks = Checks()
+        self._checksum = checksum
+        self._usual_norm = 0.0  # of this group's previous step
+
+    def checksum(self) -> Tensor:
+        """Return this rank's checksum, or 0. Call this after its gradients of the step."""
+        if self._checksum is None or not self.checks.weights:
+            return torch.zeros((), dtype=torch.float64)
+        return self._checksum()
+
+    def own_squares(self, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> list[float]:
+        """Return the squared norm of each gradient, or 0 for those that other ranks computed."""
+        measured = own if self.checks.gradients else {}
+        return [float(squared_norm(own[c.name])) if c.name in measured else 0.0 for c in inputs]
+
+    def check(
+        self,
+        step: int,
+        inputs: Sequence[Contribution],
+        report: StepReport,
+        *,
+        checksums: Sequence[float],
+        losses: Sequence[float],
+        squares: Sequence[float],
+    ) -> None:
+        """Raise StepRefused if the weights differ, or if a gradient is suspect.
+
+        Args:
+            step: Training step.
+            inputs: Its gradients.
+            report: Receives the checksum that the learners agree on, and the usual norm.
+            checksums: By rank.
+            losses: By gradient.
+            squares: The squared norms, by gradient.
+        """
+        if self.checks.weights:
+            stated = set(checksums) - {0.0}
+            if len(stated) > 1:
+                raise StepRefused(Objection(checksums=tuple(checksums)))
+            report.checksum = max(stated, default=0.0)
+        if self.checks.gradients:
+            norms = [*map(checked_norm, losses, squares)]
+            suspects = self._suspects(step, inputs, norms)
+            if suspects:
+                raise StepRefused(Objection(norms=suspects))
+            report.usual_norm = self._usual_norm
+
+    def _suspects(
+        self, step: int, inputs: Sequence[Contribution], norms: Sequence[float]
+    ) -> tuple[tuple[int, float], ...]:
+        largest: dict[int, float] = {}  # by rank, since a faulty one may compute most gradients
+        for gradient, norm in zip(inputs, norms, strict=True):
+            if math.isfinite(norm):
+                largest[gradient.ranks[0]] = max(norm, largest.get(gradient.ranks[0], 0.0))
+        peers = [*largest.values()]
+        checks = self.checks
+        before = self._usual_norm or checks.usual_norm
+        usual = statistics.median_low(peers) if len(peers) > 1 else before
+        limit = max(min(FAR_LARGER * usual, sys.float_info.max), checks.accepted_norm)
+        uncleared = [i for i, c in enumerate(inputs) if (step, c.part) not in checks.cleared]
+        not_numbers = [] if checks.accepts_nan else [i for i in uncleared if math.isnan(norms[i])]
+        # Those come first and alone, which leaves the other learners free to compute them again.
+        positions = not_numbers or [i for i in uncleared if norms[i] > limit]
+        suspects = tuple((position, norms[position]) for position in positions)
+        if peers and not suspects:
+            self._usual_norm = statistics.median_low(peers)
+        return suspects
+
+
+def squared_norm(values: Tensor) -> Tensor:
+    """Return a float64 scalar on the device of a vector. It overflows where float32 does."""
+    pieces = torch.split(values, PIECE) if values.is_cpu else [values]
+    return torch.stack([piece @ piece for piece in pieces]).sum(dtype=torch.float64)

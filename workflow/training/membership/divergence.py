@@ -1,0 +1,87 @@
+"""Decide whose weights are right when the learners' checksums differ.
+
+They are those of a majority or, failing that, those that all learners had at this step before.
+If there are none, the learners return to the newest checkpoint and repeat its later steps. With
+deterministic kernels, the repetition then shows which of them was wrong.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+
+from workflow.runtime.executor import ActorHandle
+from workflow.state.journal import Journal
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.membership.weight_agreement import no_majority
+
+log = logging.getLogger(__name__)
+
+RETURNS = 3  # to one checkpoint, before the run fails; all but the first start new processes
+
+Checksums = Mapping[ActorHandle, float]
+
+
+class DivergenceResolver:
+    """Remembers the checksums since the newest checkpoint, and resolves differences."""
+
+    def __init__(self, journal: Journal, learners: LearnerGroup) -> None:
+        self._journal = journal
+        self._learners = learners
+        self._agreed: dict[int, float] = {}  # by the number of steps taken
+        self._unresolved: dict[int, Checksums] = {}  # the same, where there was no majority
+        self._returns: Counter[int] = Counter()  # by the step that was returned to
+
+    def note_agreed(self, checksums: Mapping[int, float]) -> None:
+        """Record checksums that several learners had, by the number of steps taken."""
+        self._agreed.update((steps, value) for steps, value in checksums.items() if value)
+        while self._agreed and (oldest := next(iter(self._agreed))) < self._learners.saved_step:
+            del self._agreed[oldest]
+
+    def name_dissenters(self) -> None:
+        """Replace the learners that a repetition has proved wrong. Call this between blocks."""
+        for step in [step for step in self._unresolved if step in self._agreed]:
+            checksums = self._unresolved.pop(step)
+            if self._agreed[step] in checksums.values():
+                self._replace_others(step, checksums, self._agreed[step], "the repeated step")
+
+    def resolve(self, step: int, checksums: Checksums) -> None:
+        """Act on the differing checksums that learners have after `step` steps.
+
+        Raises:
+            QuorumError: That has happened too often since the newest checkpoint.
+        """
+        commonest, count = Counter(checksums.values()).most_common(1)[0]
+        if 2 * count > len(checksums):
+            self._replace_others(step, checksums, commonest, "the majority")
+        elif self._agreed.get(step) in checksums.values():
+            self._replace_others(step, checksums, self._agreed[step], "all learners before")
+        else:
+            self._agreed.pop(step, None)
+            self._unresolved[step] = checksums
+            self._go_back(step, sorted(node.name for node in checksums))
+
+    def _replace_others(self, step: int, checksums: Checksums, right: float, source: str) -> None:
+        learners = self._learners
+        why = f"its weights diverged from those of {source}"
+        for node, checksum in checksums.items():
+            if checksum != right and learners.member_of(node) is not None:
+                learners.replace_diverged(node.name, max(0, step - 1), why)
+
+    def _go_back(self, step: int, names: list[str]) -> None:
+        learners = self._learners
+        last = max(0, step - 1)
+        why = f"the weights of {', '.join(names)} differ, and no majority agrees"
+        self._journal.write("learner/diverged", step=last, why=why)
+        target = learners.saved_step if learners.newest is None else step
+        self._returns[target] += 1
+        if self._returns[target] > RETURNS:
+            for member in learners.able():
+                learners.discard(member.node)
+            raise no_majority(last, names)
+        log.warning("Step %d: %s. Returning to step %d.", last, why, target)
+        if self._returns[target] == 1:
+            learners.return_to_saved_state()
+        else:
+            learners.renew("their weights keep diverging")
