@@ -10,6 +10,7 @@ rendezvous reports that a member has left. An abandoned thread ends at the timeo
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -20,7 +21,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed
@@ -30,6 +31,7 @@ from learners.peers.capabilities import interfaces_with
 from learners.peers.rendezvous import Rendezvous
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
 from workflow.averaging.schemes import GroupSpec
+from workflow.utils.device_errors import is_device_error
 
 dist: Any = torch.distributed  # its back ends have incomplete type stubs
 
@@ -38,6 +40,14 @@ GRACE_S = 5.0  # added to the back end's timeout, so that ours expires first
 LAG_S = 600.0  # the same for a sum, whose timeout runs from its start and not from our wait
 POLL_S = 1e-4
 STUCK_S = 10.0  # longest wait for a call into NCCL before an abort
+
+
+def _failure(what: str, error: Exception) -> Exception:
+    """Return a new exception, since the old one's traceback would keep the back end alive."""
+    text = f"{type(error).__name__}: {error}"
+    if is_device_error(text):  # this learner's own fault
+        return RuntimeError(text)
+    return ExchangeFailed(f"{what}: {error}")
 
 
 class ProcessGroupTransport(Transport):
@@ -49,10 +59,11 @@ class ProcessGroupTransport(Transport):
         self._pending: deque[list[tuple[int | None, Any]]] = deque()  # (peer, transfer) by exchange
         self._works: deque[Any] = deque()  # the sums that are under way
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._errors: SimpleQueue[str | None] = SimpleQueue()  # None for a successful call
+        self._errors: SimpleQueue[Exception | None] = SimpleQueue()  # None for a successful call
         self._store = Rendezvous(group, self._on_end)
         self.endpoint = self._store.endpoint
-        threading.Thread(target=self._serve, name="billow-transfers", daemon=True).start()
+        self._thread = threading.Thread(target=self._serve, name="billow-transfers", daemon=True)
+        self._thread.start()
 
     @abstractmethod
     def _open(self) -> None:
@@ -77,7 +88,7 @@ class ProcessGroupTransport(Transport):
         try:
             self._post(send, receive)
         except RuntimeError as e:
-            raise ExchangeFailed(f"a peer disconnected: {e}") from None
+            raise _failure("a peer disconnected", e) from None
 
         def wait() -> Messages:
             self._call(self._finish_oldest)
@@ -94,7 +105,7 @@ class ProcessGroupTransport(Transport):
             with self._using() as backend:
                 self._works.append(backend.allreduce([values], options))
         except RuntimeError as e:
-            raise ExchangeFailed(f"a peer disconnected: {e}") from None
+            raise _failure("a peer disconnected", e) from None
         return self._wait_for_sums
 
     def _wait_for_sums(self) -> None:
@@ -130,7 +141,7 @@ class ProcessGroupTransport(Transport):
 
     def _on_end(self) -> None:
         """Runs in the rendezvous thread once any member, including this one, has left."""
-        self._errors.put("a peer disconnected")
+        self._errors.put(ExchangeFailed("a peer disconnected"))
 
     def _timeout(self) -> timedelta:
         return timedelta(seconds=self.timeout_s + GRACE_S)
@@ -146,15 +157,15 @@ class ProcessGroupTransport(Transport):
         finally:
             self.waiting_for(None)
         if error is not None:
-            raise ExchangeFailed(error)
+            raise error
 
     def _serve(self) -> None:
         for function in iter(self._calls.get, None):
             try:
                 function()
                 self._errors.put(None)
-            except Exception as e:  # only the text: a traceback would keep the back end alive
-                self._errors.put(f"cannot reach the other learners: {e}")
+            except Exception as e:
+                self._errors.put(_failure("cannot reach the other learners", e))
         self._release()  # _open may have finished after close
 
     def _release(self) -> None:
@@ -199,16 +210,30 @@ class NcclCollectives(ProcessGroupTransport):
     be waiting for those kernels. The rendezvous thread therefore aborts.
     """
 
+    _closing: ClassVar[list[threading.Thread]] = []  # of this process's earlier groups
+
     def __init__(self, group: GroupSpec) -> None:
+        self._require_aborted()
         self.device = torch.device("cuda", torch.cuda.current_device())
         # Otherwise PyTorch starts a watchdog, which ends this process when a peer fails.
         os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
+        # An abort must wait for a start that hangs, by default for half an hour.
+        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(group.timeout_s)))
         # Otherwise the first sum of each size connects, and waits for its peers in the caller.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
         if names := interfaces_with(group.addresses):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", "=" + ",".join(names))
         self._in_nccl = threading.Lock()  # NCCL forbids aborting during another thread's call
         super().__init__(group)
+
+    def _require_aborted(self) -> None:
+        """Refuse to start beside a communicator that hangs. Only a new process gets rid of it."""
+        until = time.monotonic() + 2 * STUCK_S
+        while self._closing:
+            self._closing[0].join(max(0.0, until - time.monotonic()))
+            if self._closing[0].is_alive():
+                raise ExchangeFailed("NCCL has not returned from an earlier start or abort")
+            del self._closing[0]
 
     def _open(self) -> None:
         torch.cuda.set_device(self.device)  # of this thread
@@ -257,3 +282,4 @@ class NcclCollectives(ProcessGroupTransport):
     def close(self) -> None:
         self._store.close()  # its thread aborts, which can block
         self._calls.put(None)
+        self._closing.extend([self._thread, self._store.thread])

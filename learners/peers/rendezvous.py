@@ -42,7 +42,8 @@ class Rendezvous(Store):
         self._dialed: list[tcp.Connection] = []
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
-        threading.Thread(target=self._serve, name="billow-rendezvous", daemon=True).start()
+        self.thread = threading.Thread(target=self._serve, name="billow-rendezvous", daemon=True)
+        self.thread.start()
 
     def connect(self, endpoints: Sequence[str]) -> None:
         """Join the members, given their endpoints by rank."""

@@ -366,6 +366,8 @@ class Worker:
             raise
         except Exception as e:  # the back ends raise errors of many types
             self._disconnect()
+            if is_device_error(f"{type(e).__name__}: {e}"):
+                raise
             return _exchange_fault(e)
 
     # ------------------------------------------------------------ training
@@ -613,7 +615,7 @@ class Worker:
     def listen_for_test(
         self, group: schemes.GroupSpec | None, shape: GradientShape, example: Any
     ) -> Any:
-        """Like `listen`, for a group of two or none. Also compute a gradient to send."""
+        """Like `listen`, for a part of the group, or none. Also compute a gradient to send."""
         self._disconnect()
         endpoint = None if group is None else self.listen(group, shape)
         if self._transport is not None:
@@ -653,6 +655,8 @@ class Worker:
 
     def state(self, *shares: Any) -> Any:
         """Return the learner's state, without a copy where serialisation makes one anyway."""
+        if self._updating:  # as after Ctrl-C in an inline run
+            raise NodeLost(f"{self.name}: its update was interrupted")
         self._make_room()
         learner = self.wrapped
         plain = isinstance(learner, TorchLearner) and type(learner).state is TorchLearner.state
@@ -725,4 +729,4 @@ def _exchange_fault(error: Exception) -> Fault:
     if isinstance(error, Disagreement):
         return error.fault
     kind = FaultKind.TIMEOUT if isinstance(error, ExchangeTimeout) else FaultKind.EXCHANGE
-    return Fault(kind, f"{type(error).__name__}: {error}"[:300])
+    return Fault(kind, f"{type(error).__name__}: {error}"[:1000])  # NCCL gives its cause last

@@ -49,6 +49,7 @@ from workflow.protocols import LAST_STEP
 from workflow.types import Array
 
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
+TOGGLED = "optimizer/toggled"  # the same: 1 for each parameter that was frozen or unfrozen
 
 
 class ModelReplica:
@@ -156,6 +157,7 @@ class ModelReplica:
         self._parameters = dict(self._network.named_parameters())
         if self._gradients_only:
             check_gradients_only(self._gradients_only, self._network, self._optimizer_plugin)
+        self._trainable_at_first = self._trainable()
         self._optimizer = OptimizerState(self._optimizer_plugin, self._parameters)
         self._buffers = Buffers(self._network)
         self._checksum = WeightChecksum(self._network)
@@ -167,6 +169,13 @@ class ModelReplica:
         )
         self._shapes = {WEIGHTS + name: tuple(p.shape) for name, p in self._parameters.items()}
         self.size = self._layout.size
+
+    def _trainable(self) -> Array:
+        return np.array([parameter.requires_grad for parameter in self._parameters.values()])
+
+    def _set_trainable(self, flags: Array) -> None:
+        for parameter, flag in zip(self._parameters.values(), flags, strict=True):
+            parameter.requires_grad_(bool(flag))
 
     # ------------------------------------------------------------ calling the model
 
@@ -212,6 +221,9 @@ class ModelReplica:
         skipped = self.last_step + 1 - self._updates
         if skipped:
             counters[SKIPPED] = np.array(skipped, dtype=np.int64)
+        toggled = self._trainable() != self._trainable_at_first
+        if toggled.any():
+            counters[TOGGLED] = toggled.astype(np.uint8)
         state = view_weights(self._network) | self._optimizer.views()
         if self._average:
             state |= self._average.views()
@@ -228,8 +240,8 @@ class ModelReplica:
         """Restore the weights and optimizer state, and return the weights digest.
 
         Raises:
-            CheckpointError: An array is missing, unknown, non-finite or has the wrong shape. The
-                learner is unchanged.
+            CheckpointError: An array is missing, unknown or has the wrong shape, or a weight is not
+                finite. The learner is unchanged.
         """
         if self._is_blank(state):
             self._reset()
@@ -237,12 +249,14 @@ class ModelReplica:
         if not self.size:  # the state gives the lazy layers their shapes
             self._network = with_weights(self._network, state)
             self._attach()
-        entries = {name: a for name, a in state.items() if name not in (LAST_STEP, SKIPPED)}
+        entries = {n: a for n, a in state.items() if n not in (LAST_STEP, SKIPPED, TOGGLED)}
         optimizer_state = self._optimizer.checked(entries)
         load_weights(self._network, state)
         self.last_step = int(state.get(LAST_STEP, -1))
         self._updates = self.last_step + 1 - int(state.get(SKIPPED, 0))
-        self._optimizer.restart(self._updates)
+        self._set_trainable(self._trainable_at_first)  # the optimizer may choose by this
+        self._optimizer.restart(self._updates, state)
+        self._set_trainable(self._trainable_at_first ^ np.asarray(state.get(TOGGLED, 0), bool))
         self._optimizer.load(optimizer_state)
         load_weights(self._network, state)  # the restart may have moved them
         if self._average:

@@ -25,9 +25,10 @@ from workflow.averaging.blocks import Fault, FaultKind
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
 from workflow.digests import digest_of
-from workflow.errors import ConfigError, PayloadLost, StreamError
+from workflow.errors import ConfigError, PayloadLost, StreamError, add_context
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Batch
+from workflow.utils.device_errors import is_device_error
 from workflow.utils.tracebacks import describe_error
 
 
@@ -67,6 +68,7 @@ class StageLearner:
         self._links: Links | None = None
         self._running: tuple[BlockRunner, Iterator[int]] | None = None
         self._finished: tuple[int, Any] | None = None  # first step of a block, and its result
+        self._error: Exception | None = None
         import torch._dynamo as _  # noqa: F401  # tracing needs it; peers should not wait for that
 
     def address(self, interface: str) -> str:
@@ -106,6 +108,11 @@ class StageLearner:
             self._links.close()
         self._links = self._running = self._finished = None
 
+    def reraise(self) -> None:
+        """Raise the error of user code that ended the last block."""
+        assert self._error is not None
+        raise self._error
+
     def digest(self) -> str:
         """Hash the stage's weights."""
         return digest_of(view_weights(self._stage.network) if self._stage else {})
@@ -119,7 +126,7 @@ class StageLearner:
 
         Raises:
             NonFinite: A loss or gradient is not finite.
-            ConfigError: The model or the optimizer raised an error.
+            ConfigError: The model cannot be trained in stages.
         """
         if self._finished is not None and self._finished[0] == min(block.steps):
             return self._finished[1]
@@ -156,4 +163,8 @@ class StageLearner:
                 return Fault(FaultKind.TIMEOUT if late else FaultKind.EXCHANGE, str(e))
             if isinstance(e, NonFinite | ConfigError | PayloadLost):
                 raise
-            raise ConfigError(f"Stage {self._index} failed: {describe_error(e)}") from e
+            if is_device_error(describe_error(e)):  # the driver replaces this actor
+                raise
+            add_context(e, f"Stage {self._index} failed.")
+            self._error = e
+            return Fault(FaultKind.ERROR, f"{type(e).__name__}: {e}"[:300])

@@ -18,6 +18,7 @@ from learners.state.layout import UNUSED, FlatLayout, as_real
 from learners.state.snapshots import (
     GROUPS,
     OPTIMIZER,
+    SCHEDULE,
     WEIGHTS,
     OptimizerState,
     copy_weights,
@@ -139,7 +140,7 @@ class StageOptimizer:
         self.layout.clear_gradients()
         self._last_step = int(state.get(LAST_STEP, -1))
         self._updates = self._last_step + 1 - int(state.get(SKIPPED, 0))
-        self.optimizer.restart(self._updates)
+        self.optimizer.restart(self._updates, state)
         self.layout.clear_gradients()
         if entries := self.optimizer.checked({**own, **extras, **_shared(state)}):
             initial = self.optimizer.checked(self.optimizer.arrays())  # Adagrad starts with some
@@ -155,8 +156,8 @@ class StageOptimizer:
 
 
 def _shared(state: State) -> dict[str, Array]:
-    """Return the state in `param_groups`. It is the same in every stage."""
-    return {GROUPS: state[GROUPS]} if GROUPS in state else {}
+    """Return the state that belongs to no parameter. It is the same in every stage."""
+    return {key: state[key] for key in (GROUPS, SCHEDULE) if key in state}
 
 
 def _select(state: State, names: Mapping[str, Any]) -> dict[str, Array]:

@@ -44,7 +44,7 @@ class GroupState:
     def __init__(self, optimizer: Any, parameters: Mapping[str, nn.Parameter]) -> None:
         self._parameters = parameters
         self._names = {id(p): name for name, p in parameters.items()}
-        self._initial = [self._entries(place) for place in _places(optimizer)]
+        self._initial = [self.entries(place) for place in _places(optimizer)]
         self._warned: set[str] = set()
         self.adapts_lr = False
 
@@ -54,7 +54,7 @@ class GroupState:
         skipped = skipped if _is_scheduled(optimizer) else frozenset()
         changed: list[dict[str, Any]] = []
         for place, initial in zip(_places(optimizer), self._initial, strict=False):
-            now = self._entries(place)
+            now = self.entries(place)
             keys = [k for k in initial | now if now.get(k, "") != initial.get(k, "")]
             for key in [key for key in keys if now.get(key, "") is None]:
                 keys.remove(key)
@@ -77,7 +77,7 @@ class GroupState:
         scheduled = SCHEDULED if _is_scheduled(optimizer) else frozenset()
         places = zip(_places(optimizer), self._initial, record["places"], strict=False)
         for place, initial, changed in places:
-            now = self._entries(place)
+            now = self.entries(place)
             wanted = initial | {key: now[key] for key in scheduled & now.keys()}
             for key, (before, value) in changed.items():
                 wanted.pop(key, None)
@@ -102,14 +102,19 @@ class GroupState:
             ) from e
 
     def _assign(self, place: dict[Any, Any], wanted: Entries) -> None:
-        now = self._entries(place)
+        now = self.entries(place)
         for key in [key for key in now if key not in wanted and now[key] is not None]:
             del place[key]
         for key, text in wanted.items():
             if text is not None and text != now.get(key):
                 place[key] = self._decode(json.loads(text))
 
-    def _entries(self, place: Mapping[Any, Any]) -> Entries:
+    def decoded(self, entries: Entries) -> dict[str, Any]:
+        """Return the values of some `entries`."""
+        return {key: self._decode(json.loads(text)) for key, text in entries.items() if text}
+
+    def entries(self, place: Mapping[Any, Any]) -> Entries:
+        """Encode the values of a mapping that have string keys."""
         entries: Entries = {}
         for key, value in place.items():
             if isinstance(key, str) and key != "params":

@@ -19,6 +19,7 @@ from learners.runtime.compiled import plain_names
 from learners.state.buffers import dense_buffers, same_values
 from learners.state.group_state import GroupState
 from learners.state.layout import FlatLayout, as_real
+from learners.state.schedule_state import ScheduleState
 from learners.torch_optim import Scheduled, TorchOptimizer
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array
@@ -26,6 +27,7 @@ from workflow.types import Array
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
 GROUPS = "optimizer/param_groups"  # state key; see `learners.state.group_state`
+SCHEDULE = "optimizer/schedule"  # the same; see `learners.state.schedule_state`
 CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 
@@ -138,7 +140,7 @@ def copy_network(network: torch.nn.Module) -> torch.nn.Module:
 class OptimizerState:
     """An optimizer wrapper that exposes state as "optimizer/<parameter>/<entry>" arrays.
 
-    State that belongs to no parameter is in one further array, GROUPS, if there is any.
+    Any state that belongs to no parameter is in the further arrays GROUPS and SCHEDULE.
 
     Attributes:
         lr: The first parameter group's learning rate in the last step, if known.
@@ -148,6 +150,7 @@ class OptimizerState:
         self._plugin, self._parameters = plugin, dict(parameters)
         self._optimizer = plugin.build(self._parameters)
         self._shared = GroupState(self._optimizer, self._parameters)
+        self._schedule = ScheduleState(self._optimizer, self._shared)
         self._step = -1
         self.lr: float | None = None
 
@@ -175,12 +178,16 @@ class OptimizerState:
         """Like `arrays`, sharing their memory where possible."""
         entries = _entries(self._optimizer, self._parameters)
         arrays = {name: _view(value) for name, value in entries.items()}
-        shared = self._shared.save(self._optimizer, self._step)
-        return arrays if shared is None else arrays | {GROUPS: shared}
+        records = {
+            GROUPS: self._shared.save(self._optimizer, self._step),
+            SCHEDULE: self._schedule.save(),
+        }
+        return arrays | {name: record for name, record in records.items() if record is not None}
 
     def checked(self, state: Mapping[str, Array]) -> dict[str, Tensor]:
         """Validate and return a state's optimizer entries; a parameter has all or none."""
         given = {n: array for n, array in plain_names(state).items() if n.startswith(OPTIMIZER)}
+        given.pop(SCHEDULE, None)  # for `restart`
         if not given:
             return {}
         used = {name.rpartition("/")[0] for name in given}
@@ -196,7 +203,8 @@ class OptimizerState:
                 for name, array in given.items()
                 if (owner := self._parameters.get(_owner(name))) is not None
             }
-        return _validated_tensors(given, wanted) | shared
+        # A moment that has overflowed stays so, as in plain PyTorch.
+        return _validated_tensors(given, wanted, finite=False) | shared
 
     @property
     def _is_standard(self) -> bool:
@@ -205,13 +213,19 @@ class OptimizerState:
         of_torch = isinstance(plugin, TorchOptimizer) and plugin.optimizer.use.startswith("torch.")
         return of_torch or type(plugin) in (Adam, SGD)
 
-    def restart(self, updates: int) -> None:
-        """Rebuild the optimizer with any hidden scheduler advanced by `updates` steps.
+    def restart(self, updates: int, state: Mapping[str, Array] | None = None) -> None:
+        """Rebuild the optimizer, with its schedule as in a state or else after `updates` steps.
 
         This may change the weights and the state entries, so load both afterwards.
         """
         self._rebuild()
-        if self._is_standard or hasattr(self._optimizer, "at"):
+        if state and SCHEDULE in state and self._schedule.load(state[SCHEDULE]):
+            return
+        if hasattr(self._optimizer, "at"):
+            if updates:  # now, while no peer waits for this learner
+                self._optimizer.at(updates - 1)
+            return
+        if self._is_standard:
             return
         for make_gradient in (lambda _: None, torch.zeros_like):
             with suppress(Exception):  # it may need gradients, or divide by their norm
@@ -223,12 +237,15 @@ class OptimizerState:
     def _rebuild(self) -> None:
         self._optimizer = self._plugin.build(self._parameters)
         self._shared.reset(self._optimizer)
+        self._schedule = ScheduleState(self._optimizer, self._shared)
 
     def _repeat(self, updates: int, make_gradient: Callable[[Tensor], Tensor | None]) -> None:
         for p in self._parameters.values():
             p.grad = make_gradient(p) if p.requires_grad else None
-        for _ in range(updates):
+        for number in range(updates):
             self._optimizer.step()
+            if not number and self._schedule.is_new():  # nothing in it counts the steps
+                return
 
     def load(self, entries: Mapping[str, Tensor]) -> None:
         """Replace the state with validated entries."""
@@ -281,8 +298,8 @@ def _entries_after_a_step(
     plugin: Optimizer, parameters: Mapping[str, torch.nn.Parameter]
 ) -> dict[str, Tensor]:
     """Discover the optimizer's lazily created entries by stepping a copy of the parameters."""
-    twins = {
-        name: torch.nn.Parameter(p.detach().clone(), requires_grad=p.requires_grad)
+    twins = {  # a parameter that is frozen now may have been trained before
+        name: torch.nn.Parameter(p.detach().clone(), p.is_floating_point() or p.is_complex())
         for name, p in parameters.items()
     }
     optimizer = plugin.build(twins)
@@ -295,9 +312,13 @@ def _entries_after_a_step(
 
 
 def _validated_tensors(
-    given: Mapping[str, Array], wanted: Mapping[str, Tensor], *, copy: bool = True
+    given: Mapping[str, Array],
+    wanted: Mapping[str, Tensor],
+    *,
+    copy: bool = True,
+    finite: bool = True,
 ) -> dict[str, Tensor]:
-    """Convert arrays to tensors after checking names, shapes, dtypes and finiteness.
+    """Convert arrays to tensors after checking names, shapes, dtypes and, if asked, finiteness.
 
     Without `copy`, the tensors may share the arrays' memory, and must only be read.
     """
@@ -310,10 +331,13 @@ def _validated_tensors(
             f"state: missing {_summarise_names(missing)}; unknown {_summarise_names(unknown)}. "
             "It belongs to another model or optimizer. Use the config that it was written with."
         )
-    return {name: _tensor(name, given[name], like=wanted[name], copy=copy) for name in wanted}
+    return {
+        name: _tensor(name, given[name], like=wanted[name], copy=copy, finite=finite)
+        for name in wanted
+    }
 
 
-def _tensor(name: str, array: Array, *, like: Tensor | float, copy: bool) -> Any:
+def _tensor(name: str, array: Array, *, like: Tensor | float, copy: bool, finite: bool) -> Any:
     wanted, array = _view(like), np.array(array, order="C", copy=copy or None)
     if not isinstance(like, Tensor) and array.shape == ():
         return array.item()
@@ -322,7 +346,7 @@ def _tensor(name: str, array: Array, *, like: Tensor | float, copy: bool) -> Any
             f"state: '{name}' must be {wanted.dtype} {wanted.shape}, got {array.dtype} "
             f"{array.shape}. Use the config that it was written with."
         )
-    if not np.isfinite(array).all():
+    if finite and not np.isfinite(array).all():
         raise CheckpointError(
             f"state: '{name}': {np.count_nonzero(~np.isfinite(array)):,} of {array.size:,} values "
             "are not finite. Use an earlier checkpoint."

@@ -228,6 +228,9 @@ class SimulatedCluster:
     def shortage(self):
         return ""
 
+    def nodes_lost(self):
+        return 0
+
     def store_bytes(self):
         return self.object_store_bytes
 

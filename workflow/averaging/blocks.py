@@ -256,6 +256,10 @@ class Fault:
     differing: tuple[int, ...] = ()  # the ranks that sent it other digests than its own
     part: int | None = None  # the micro-batch whose gradient raised the error
 
+    def order(self) -> tuple[int, bool]:
+        """Return a sort key that puts causes before their consequences."""
+        return self.kind.value, self.why.endswith("a peer disconnected")
+
     def is_error(self) -> bool:
         """Return whether the rank raised an exception."""
         return self.kind in (FaultKind.ERROR, FaultKind.UPDATE_ERROR)

@@ -18,7 +18,6 @@ COLLECTIVE = (NCCL, GLOO_COLLECTIVE)  # these take the mean with torch.distribut
 IN_PROCESS = "in_process"  # for inline runs
 AUTO = "auto"
 # Obstacles that only rank the schemes, and do not rule out one that the user chose.
-ONE_LINK = "it would not survive the loss of a link"
 ONE_HOST = "the learners are on one host"
 FEW_LINKS = "cluster.interfaces lists fewer than two"
 
@@ -81,7 +80,6 @@ def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> 
             "learners share a GPU": len(gpus) == len(learners),
             "PyTorch was built without NCCL": all(learner.nccl for learner in learners),
             "the configured aggregation runs on the CPU": plain_mean,
-            ONE_LINK: one_host or not several_links,
         },
         SHARED_MEMORY: {
             "the learners are on several hosts": one_host,
@@ -115,7 +113,7 @@ def choose(
     """
     found = obstacles(learners, mean=mean, direct=direct)
     scheme = choose_scheme(found) if wanted == AUTO else wanted
-    if found[scheme] not in ("", ONE_LINK, ONE_HOST, FEW_LINKS):
+    if found[scheme] not in ("", ONE_HOST, FEW_LINKS):
         raise ConfigError(f"cluster.scheme: {scheme} cannot be used, because {found[scheme]}.")
     return scheme, {name: why for name, why in found.items() if why and name != scheme}
 

@@ -75,7 +75,7 @@ def _state(summary: Summary) -> str:
 def _status(summary: Summary) -> str:
     state, reason = _state(summary), summary["reason"]
     if reason == repr(KeyboardInterrupt()):
-        return "aborted by a second Ctrl-C, without a final checkpoint"
+        return "aborted by a second Ctrl-C, without a complete final checkpoint"
     if state == "failed":
         return f"failed: {reason}"
     return f"{state} ({reason or 'the source has no more data'})"

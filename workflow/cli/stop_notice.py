@@ -50,7 +50,7 @@ def _announce(pipe: int) -> None:
 
 def _notice(received: signal.Signals) -> str:
     if received == signal.SIGINT:
-        return "Stopping: saving a checkpoint. Press Ctrl-C again to abort without one.\n"
+        return "Stopping: saving a checkpoint. Press Ctrl-C again to save only the weights.\n"
     return f"Stopping on {received.name}: saving a checkpoint.\n"
 
 

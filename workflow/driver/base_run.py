@@ -278,6 +278,7 @@ class BaseRun(ABC):
         plan = self.plan
         self.executor = executor
         self.dispatcher = Dispatcher(executor)
+        self.restarts.machines_lost = executor.nodes_lost
         actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder)
         driver = DriverContext(
             executor=executor,
@@ -341,9 +342,9 @@ class BaseRun(ABC):
         assert self.checkpointer is not None
         self._heartbeat.by_itself = False
         while not self._finished():
+            self._produce()
             # Inline, compiling and opening the stream block this thread, so a signal may raise.
             self._stop.waiting = self.inline and self._nothing_to_save()
-            self.meter.time("produce", self.supervisor.produce)
             if self._may_train():
                 self.training.turn()  # the learners need not wait while batches are requested
                 self._feed()
@@ -356,6 +357,18 @@ class BaseRun(ABC):
             self.checkpointer.turn()
             self._supervise()
         self._heartbeat.by_itself = True
+
+    def _produce(self) -> None:
+        """Step an inline producer. A stop request interrupts it, as its step may take hours."""
+        try:
+            self._stop.waiting = self.inline
+            if not (self.inline and self.stop_asked):
+                self.meter.time("produce", self.supervisor.produce)
+            self._stop.waiting = False
+        except StopWaiting:
+            self._stop.waiting = False
+            if self._nothing_to_save():
+                raise
 
     @abstractmethod
     def _finished(self) -> bool:

@@ -146,6 +146,11 @@ class Run(BaseRun):
                 self, checkpointer, e, leave=leave, feed_failed=self._feed_failed
             )
             raise
+        except KeyboardInterrupt as e:
+            if not isinstance(e, StopWaiting):
+                self._heartbeat.by_itself = True
+                ending.save_after_abort(self, checkpointer)
+            raise
         ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))
 
     def _check_model(self) -> None:

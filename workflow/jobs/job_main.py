@@ -5,6 +5,7 @@ a signal to the nodes               the same
 SIGTERM                             checkpoint if Ray lasts; Slurm decides about a requeue
 job/cancel                          checkpoint, then end
 the driver or Ray's head dies       start again in the same allocation
+actors or links keep failing        the same
 """
 
 from __future__ import annotations
@@ -20,7 +21,14 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from workflow.config.loader import read_config
-from workflow.errors import BillowError, ClusterLost
+from workflow.errors import (
+    BillowError,
+    ClusterLost,
+    DeviceFailed,
+    NodeLost,
+    PayloadLost,
+    QuorumError,
+)
 from workflow.jobs import slurm
 from workflow.jobs.allocation import SIMULATION_LOG, Allocation
 from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
@@ -37,6 +45,8 @@ DONE, BAD_INPUT, FAILED, INTERRUPTED = 0, 2, 3, 130
 MAX_FRUITLESS = 3  # consecutive starts that may end without a new checkpoint
 STARTS = "job/starts"  # a line per start: the job's ID and the checkpoint that it began with
 POLL_S = 0.1
+# A run that fails with one of these errors may go on with new processes.
+INFRASTRUCTURE = (ClusterLost, DeviceFailed, NodeLost, PayloadLost, QuorumError)
 
 
 class Supervisor:
@@ -115,7 +125,13 @@ class Supervisor:
         ray_lost = allocation.head_failed or allocation.head_lost()
         if code not in (DONE, BAD_INPUT, FAILED, INTERRUPTED) or (code and ray_lost):
             raise ClusterLost(f"The driver was lost (exit code {code}).")
+        if code == FAILED and not self._doctor and self._infrastructure_failed():
+            raise ClusterLost("The run failed because of its processes or their links.")
         return code
+
+    def _infrastructure_failed(self) -> bool:
+        reason = str((read_summary(self._folder) or {}).get("reason"))
+        return reason.startswith(tuple(f"{kind.__name__}: " for kind in INFRASTRUCTURE))
 
     def _simulation_succeeded(self, allocation: Allocation, code: int) -> bool:
         """Let a simulation whose stream has ended finish its other output, and report a failure."""

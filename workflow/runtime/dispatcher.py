@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 TURN_S = 0.2  # the driver's longest wait for a result before timeouts are checked
 STARTUP_S = 600.0  # this much of an actor's start-up does not count against a call's timeout
 RESTART_WINDOW_S = 3600.0
+INCIDENT_S = 120.0  # within which the loss of all actors of a machine is noticed
 OWN_WORK_S = 1.0  # of the driver between two turns; a longer delay does not count for timeouts
 CHECK_S_PER_CALL = 1e-3  # between checks of the timeouts, which visit every pending call
 
@@ -161,10 +162,22 @@ class Dispatcher:
 
 
 @dataclass
-class RestartBudget:
-    """Counts actor restarts, and fails the run when more than `limit` occur within an hour.
+class _Incident:
+    """The loss of some actors, with the number of machines that were lost before and with them."""
 
-    A restart also counts until `progress` has grown, so even a slow crash loop ends the run.
+    began: float
+    progress: int
+    names: set[str]
+    machines_before: int
+    machines_after: int
+
+
+@dataclass
+class RestartBudget:
+    """Counts actor restarts, and fails the run after more than `limit` incidents within an hour.
+
+    Different actors that are lost before the next step, or along with a machine, are one incident.
+    An incident also counts until `progress` has grown, so even a slow crash loop ends the run.
     """
 
     limit: int
@@ -172,7 +185,8 @@ class RestartBudget:
     earlier: int = 0  # restarts before a resume, which do not count against the limit
     progress: Callable[[], int] = lambda: 0  # such as the number of training steps
     clock: Callable[[], float] = time.monotonic
-    _recent: list[tuple[float, int]] = field(default_factory=list, init=False)  # time, progress
+    machines_lost: Callable[[], int] = lambda: 0
+    _recent: list[_Incident] = field(default_factory=list, init=False)
 
     @property
     def count(self) -> int:
@@ -186,16 +200,30 @@ class RestartBudget:
         self.by_node[name] = self.by_node.get(name, 0) + 1
         now = self.clock()
         progress = self.progress()
+        if self._joins_last(name, now, progress):
+            self._recent[-1].names.add(name)
+            return
+        known = self._recent[-1].machines_after if self._recent else 0
+        incident = _Incident(now, progress, {name}, known, self.machines_lost())
         self._recent = [
-            (then, reached)
-            for then, reached in (*self._recent, (now, progress))
-            if now - then < RESTART_WINDOW_S or progress <= reached
+            one
+            for one in (*self._recent, incident)
+            if now - one.began < RESTART_WINDOW_S or progress <= one.progress
         ]
         if len(self._recent) > self.limit:
             raise NodeLost(
                 f"{name} was lost after {self.limit} restarts within an hour or without progress, "
                 f"the limit set by learners.max_restarts. Last failure: {why}"
             )
+
+    def _joins_last(self, name: str, now: float, progress: int) -> bool:
+        if not self._recent:
+            return False
+        last = self._recent[-1]
+        if name in last.names or now - last.began > INCIDENT_S:
+            return False
+        last.machines_after = self.machines_lost()
+        return progress <= last.progress or last.machines_after > last.machines_before
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -52,8 +52,9 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # 5 adds stored frames; 6 adds averaged weights, the best step, and samples that are float64, have
 # invalid cells or hold several steps; 7 adds incomplete checkpoints and the source's description;
 # 8 packs the frames of each replay shard into a few files; 9 adds the data's contract, the
-# self-check, digests of the user's code, and the run's rules.
-FORMAT = 9
+# self-check, digests of the user's code, and the run's rules; 10 adds the schedule's position and
+# the parameters that were frozen or unfrozen, and admits optimizer state that is not finite.
+FORMAT = 10
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`
@@ -104,7 +105,7 @@ def write_checkpoint(
 
     Raises:
         OnlyWeightsSaved: `rest` could not be collected or written.
-        CheckpointError: `state` has non-finite values, or writing failed.
+        CheckpointError: A weight is not finite, or writing failed.
     """
     final, failure = folder / f"step-{step:06d}", None
     # The name is never used again, as a node that was given up may still write there.
@@ -180,13 +181,20 @@ def _with_context(facts: Mapping[str, Any], folder: Path, step: int) -> dict[str
 
 
 def _check_finite(state: Mapping[str, Array], step: int) -> None:
-    for name, array in state.items():
-        if not np.isfinite(array).all():
-            kind, _, inner = name.partition("/")
+    """Refuse weights that are not finite. The optimizer's state must not cost good weights."""
+    spoilt = [name.partition("/") for name, array in state.items() if not np.isfinite(array).all()]
+    for kind, _, inner in spoilt:
+        if kind != "optimizer":
             raise CheckpointError(
                 f"{kind} '{inner}' at step {step} contains NaN or infinite values. "
                 "The checkpoint was not written; the last valid one is kept."
             )
+    if spoilt:
+        log.warning(
+            "The optimizer's '%s' is not finite, so the weights that it belongs to may no longer "
+            "learn. A very large gradient can cause this; set learners.optimizer.clip_norm.",
+            spoilt[0][2],
+        )
 
 
 def _write_error(final: Path, error: Exception) -> CheckpointError:

@@ -89,7 +89,7 @@ class Replies:
             return str(next(iter(self.errors.values())))
         if self.late:
             return f"{self.nodes[self.late[0]].name} did not respond to the other ranks"
-        rank = min(self.faults, key=lambda rank: self.faults[rank].kind.value)
+        rank = min(self.faults, key=lambda rank: self.faults[rank].order())
         return f"{self.nodes[rank].name}: {self.faults[rank].why}"
 
 

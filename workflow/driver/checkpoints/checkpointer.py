@@ -14,12 +14,14 @@ of their own before anything else is awaited; see `workflow.driver.checkpoints.e
 from __future__ import annotations
 
 import logging
+import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
@@ -28,6 +30,7 @@ from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints import divergence, resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter, with_prefixes
+from workflow.driver.checkpoints.storage import Storage
 from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
@@ -88,6 +91,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     Attributes:
         best: Ranks the checkpoints, if the best one is kept or decides when to stop.
         saved_step: The step of the newest weights on disk.
+        storage: Knows whether the run folder can be written.
         frames_in_driver: Whether to write frames without the helpers on the shards' nodes.
     """
 
@@ -107,6 +111,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._writing_step = steps
         self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
         self.saved_step = steps
+        self.storage = Storage(run.folder)
         self.frames_in_driver = False
 
     def due(self) -> bool:
@@ -130,6 +135,11 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if self._writing is not None and self.best:
             wait([self._writing], WRITE_S)
         super().turn()
+        self.storage.require_hope()
+
+    def finish(self) -> None:
+        self.storage.await_folder()
+        super().finish()
 
     def save_weights(self, weights: Weights, reference: Any = None) -> None:
         """Write weights that are newer than any on disk, even during another checkpoint.
@@ -141,16 +151,20 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if weights.step <= self.saved_step:
             return
         run = self._run
+        write = partial(
+            write_weights,
+            step=weights.step,
+            state=weights.state,
+            moments=weights.moments,
+            facts=self._facts_of(weights),
+        )
+        self.storage.await_folder()
         try:
-            path = write_weights(
-                run.folder / "checkpoints",
-                step=weights.step,
-                state=weights.state,
-                moments=weights.moments,
-                facts=self._facts_of(weights),
-            )
+            self.storage.require_folder()
+            path = write(run.folder / "checkpoints")
         except CheckpointError as e:
             self._refuse(e)
+            _save_elsewhere(write, run.folder)
             return
         self.saved_step = weights.step
         self._only_weights = weights
@@ -213,7 +227,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     # ------------------------------------------------------------ internals
 
     def _overdue(self) -> bool:
-        return self._run.training.steps // self._every > self._taken
+        steps = self._run.training.steps
+        retry = steps > self._writing_step and self.storage.retry_due()
+        return steps // self._every > self._taken or retry
 
     def _can_take(self) -> bool:
         run = self._run
@@ -312,8 +328,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 )
             self._verified = snapshot.step, self._lasting(snapshot.weights, state)
             ranking, model_error = self._rank(snapshot)
-            path = write_checkpoint(
-                run.folder / "checkpoints",
+            path = self._write_checkpoint(
                 step=snapshot.step,
                 state=state,
                 moments=snapshot.moments,
@@ -354,6 +369,20 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if model_error is not None:
             raise model_error
 
+    def _write_checkpoint(self, **contents: Any) -> Path:
+        """Call `write_checkpoint`, and note whether the weights are on disk."""
+        try:
+            self.storage.require_folder()
+            path = write_checkpoint(self._run.folder / "checkpoints", **contents)
+        except OnlyWeightsSaved:
+            self.storage.note_success()
+            raise
+        except CheckpointError as e:
+            self.storage.note_failure(e)
+            raise
+        self.storage.note_success()
+        return path
+
     def _written(
         self, snapshot: RunSnapshot, ranking: Ranking | None, state: Mapping[str, Array]
     ) -> None:
@@ -378,6 +407,18 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
+
+
+def _save_elsewhere(write: Callable[[Path], Path], run_folder: Path) -> None:
+    """Write weights that the run folder does not take to the temporary folder, if possible."""
+    with suppress(OSError):
+        place = Path(tempfile.mkdtemp(prefix="billow-weights-"))
+        try:
+            path = write(place)
+        except CheckpointError:
+            place.rmdir()
+        else:
+            log.error("The weights are in %s. Move it to %s.", path, run_folder / "checkpoints")
 
 
 def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:

@@ -94,6 +94,21 @@ def save_after_error(
     attempt(partial(checkpointer.give_up_rest, f"{why} after {type(error).__name__}"))
 
 
+def save_after_abort(run: RunContext, checkpointer: Checkpointer) -> None:
+    """Save only the weights, after a second Ctrl-C. This raises no error of its own."""
+    if run.learners.initial_state is None:
+        return
+    log.warning("Aborting: saving only the weights. Press Ctrl-C again to lose them.")
+    checkpointer.storage.waits = False
+    attempt(run.learners.close)
+    if found := attempt(_Collector(run, tolerant=True).collect):
+        state = found[0]
+        step = int(state[LAST_STEP]) + 1 if LAST_STEP in state else run.training.steps
+        weights = Weights(step=step, state=state, moments=run.feed.moments)
+        attempt(partial(checkpointer.save_weights, weights))
+    attempt(checkpointer.save_unwritten)
+
+
 def attempt(action: Callable[[], Any]) -> Any:
     """Return the result of an action, or log its error and return None."""
     try:

@@ -202,7 +202,7 @@ class DataParallelPlanner:
                 learners.example = next(iter(first.batches.values()))
             if self._warms_up and not learners.warm_up():
                 return []
-        if self._set_aside():
+        if self._links.busy() or self._set_aside():
             return []
         names = sorted(learners.in_step(), key=actor_index)
         ready = names and self._enough(names) and self._carried.prepare(learners)

@@ -75,7 +75,6 @@ class Connector:
         self._wanted: str = AUTO if inline else config.cluster.scheme
         self._nccl_error = ""  # why it was given up
         self._tried: str | None = None  # the scheme of the last handshake
-        self._connected: set[str] = set()  # the schemes that have worked
         self._must_repeat = config.reducer.votes and config.reducer.tolerance is None
         self.on_device = self.collective = False
         self._shape: GradientShape | None = None
@@ -114,7 +113,6 @@ class Connector:
         places = self.places(survey, range(len(nodes)))
         endpoints = yield Request("listen", [(place, survey.shape) for place in places], alike=True)
         yield Request("connect", [(endpoints, self.plan, self.replicas)] * len(nodes), alike=True)
-        self._connected.add(survey.scheme)
         learners = sum(node.kind == "learner" for node in nodes)
         devices = [offered.device for offered in survey.offered[:learners]]
         hardware = {"scheme": survey.scheme, "devices": devices}
@@ -205,17 +203,21 @@ class Connector:
             on_device=self.on_device,
         )
 
-    def give_up_nccl(self, why: str) -> bool:
-        """Use Gloo from now on if NCCL was not demanded and has never connected. Return if so."""
-        if self._tried != NCCL or self._wanted != AUTO or NCCL in self._connected:
-            return False
+    @property
+    def uses_nccl(self) -> bool:
+        """Whether the last handshake chose NCCL."""
+        return self._tried == NCCL
+
+    def give_up_nccl(self, why: str) -> None:
+        """Use Gloo from now on, unless the config demands NCCL."""
+        if self._wanted != AUTO:
+            return
         self._nccl_error = why
         log.warning(
             "NCCL cannot connect (%s). Using Gloo, which copies every gradient through host "
             "memory. Run `billow doctor` with NCCL_DEBUG=INFO to find the cause.",
             why,
         )
-        return True
 
     def _check_repeatability(
         self, nodes: Sequence[ActorHandle], example: Any

@@ -3,12 +3,16 @@
 The ranks exchange a real gradient in groups of two, round after round. A rank that fails with
 several peers, which work with each other, is at fault. A single failed pair proves nothing against
 either end, so one of them only waits outside the group.
+
+Under NCCL, all ranks of a host take the place of one. If no host stands out, `NcclLadder` goes on.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 from workflow.averaging.blocks import Fault
@@ -18,12 +22,14 @@ from workflow.training.group import Handshake, Request
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners import pairs
 from workflow.training.planners.handshake import Connector, Survey
+from workflow.training.planners.nccl_ladder import NcclLadder
 from workflow.training.reducer_group import ReducerGroup
 
 Pair = tuple[int, int]
 
 FAILURES = 2  # in a row, before the links are tested
-ROUNDS = 3  # before any rank is blamed; after so many without any working pair, the test ends
+ROUNDS = 3  # before any rank is blamed; the test then ends if all pairs work, or none
+MAX_ROUNDS = 7  # a group in which all pairs meet in so many is tested completely
 ASIDE_S = 600.0  # until a learner that was left out is tried again; doubles each time
 
 
@@ -78,6 +84,7 @@ class LinkTester:
         self._learners = learners
         self._reducers = reducers
         self._tolerated = tolerated
+        self._ladder = NcclLadder(connector, learners)
         self._failures = 0
         self._why = ""  # of the last failure
         self._all_pairs_work = False  # although the group does not
@@ -89,6 +96,7 @@ class LinkTester:
     def note_progress(self) -> None:
         self._failures = 0
         self._all_pairs_work = False
+        self._ladder.note_progress()
 
     def note_failure(self, why: str) -> None:
         """Count a failure of unknown cause. If no pair shows it, leave out each learner in turn."""
@@ -101,6 +109,10 @@ class LinkTester:
 
     def due(self) -> bool:
         return self._failures >= FAILURES and not self._all_pairs_work
+
+    def busy(self) -> bool:
+        """Return whether training must wait for new processes."""
+        return self._ladder.busy()
 
     def aside(self) -> dict[str, str]:
         """Return the learners that must wait outside the group, with the reasons."""
@@ -120,58 +132,78 @@ class LinkTester:
     ) -> Handshake:
         """Test pairs of these ranks until the failures are explained. No group remains."""
         survey = yield from self._connector.survey(nodes, addresses, interfaces, example)
-        findings = Findings(len(nodes))
+        units = self._units(nodes)
+        findings = Findings(len(units))
         faulty: list[int] = []
-        for number, of_round in enumerate(pairs.round_robin(len(nodes)), 1):
-            open_pairs = [pair for pair in of_round if not any(rank in faulty for rank in pair)]
-            broken = yield from self._try(survey, open_pairs, example)
+        complete = len(units) <= MAX_ROUNDS + 1 and not self._connector.uses_nccl
+        rounds = islice(pairs.round_robin(len(units)), MAX_ROUNDS)
+        for number, of_round in enumerate(rounds, 1):
+            open_pairs = [pair for pair in of_round if not any(unit in faulty for unit in pair)]
+            broken = yield from self._try(survey, units, open_pairs, example)
             findings.working += [pair for pair in open_pairs if pair not in broken]
             findings.broken |= broken
             if number >= ROUNDS:
                 faulty = findings.faulty(self._tolerated())
-                if not findings.working or (faulty and not findings.unexplained(faulty)):
+                explained = not findings.unexplained(faulty) and (faulty or not complete)
+                if explained or not findings.working:
                     break
         again = pairs.disjoint(findings.broken)
-        still_broken = yield from self._try(survey, again, example)
+        still_broken = yield from self._try(survey, units, again, example)
         lasting = len(still_broken) == len(again)
-        named = [[nodes[a].name, nodes[b].name] for a, b in findings.broken]
+        first = [nodes[ranks[0]] for ranks in units]
+        named = [[first[a].name, first[b].name] for a, b in findings.broken]
         self._journal.write("reduce/link_test", step=step, broken=named, lasting=lasting)
         self._failures = 0
-        if lasting:  # otherwise an outage has ended during the test
-            self._act(nodes, findings, faulty)
+        if self._connector.uses_nccl and (not faulty or findings.unexplained(faulty)):
+            self._ladder.climb(self._why)
+        elif lasting:  # otherwise an outage has ended during the test
+            self._act([[nodes[rank] for rank in ranks] for ranks in units], findings, faulty)
         return None
 
+    def _units(self, nodes: Sequence[ActorHandle]) -> list[list[int]]:
+        """Return the ranks that are tested together: under NCCL, those of each of several hosts."""
+        by_host: dict[str | None, list[int]] = defaultdict(list)
+        for rank, node in enumerate(nodes):
+            by_host[node.host].append(rank)
+        if self._connector.uses_nccl and len(by_host) > 1:
+            return [*by_host.values()]
+        return [[rank] for rank in range(len(nodes))]
+
     def _try(
-        self, survey: Survey, tested: Sequence[Pair], example: Any
+        self, survey: Survey, units: Sequence[list[int]], tested: Sequence[Pair], example: Any
     ) -> Generator[Request, list[Any], dict[Pair, str]]:
-        """Exchange a gradient within each pair, and return why some failed."""
+        """Exchange a gradient within each pair of units, and return why some failed."""
         if not tested:
             return {}
-        places: list[Any] = [None] * len(survey.nodes)
-        for a, b in tested:
-            places[a], places[b] = self._connector.places(survey, (a, b))
-        arguments = [(place, survey.shape, example) for place in places]
+        groups = {(a, b): units[a] + units[b] for a, b in tested}
+        places: dict[int, Any] = {}
+        for ranks in groups.values():
+            places.update(zip(ranks, self._connector.places(survey, ranks), strict=True))
+        all_ranks = range(len(survey.nodes))
+        arguments = [(places.get(rank), survey.shape, example) for rank in all_ranks]
         endpoints = yield Request("listen_for_test", arguments, tolerant=True)
-        of_pair = {rank: [endpoints[a], endpoints[b]] for a, b in tested for rank in (a, b)}
+        of_group = {
+            r: [endpoints[peer] for peer in ranks] for ranks in groups.values() for r in ranks
+        }
         results = yield Request(
             "test_link",
-            [(of_pair.get(rank, ()),) for rank in range(len(places))],
+            [(of_group.get(rank, ()),) for rank in all_ranks],
             steps=1,
             tolerant=True,
             wait_s=3 * survey.timeout_s,
         )
         broken = {}
-        for a, b in tested:
-            outcomes = (endpoints[a], endpoints[b], results[a], results[b])
+        for pair, ranks in groups.items():
+            outcomes = [replies[rank] for replies in (endpoints, results) for rank in ranks]
             faults = [outcome for outcome in outcomes if isinstance(outcome, Fault)]
             if faults:
-                broken[a, b] = faults[0].why
+                broken[pair] = faults[0].why
         return broken
 
-    def _act(self, nodes: Sequence[ActorHandle], findings: Findings, faulty: list[int]) -> None:
-        located = findings.working and findings.broken
-        if not located and self._connector.give_up_nccl(self._why):
-            return
+    def _act(
+        self, units: Sequence[Sequence[ActorHandle]], findings: Findings, faulty: list[int]
+    ) -> None:
+        nodes = [unit[0] for unit in units]
         self._all_pairs_work = not findings.broken
         if not findings.working and len(nodes) > 2:
             return  # it hits all of them
@@ -187,7 +219,8 @@ class LinkTester:
         for rank in faulty:
             why = f"it cannot exchange gradients with the other ranks ({reasons[rank]})"
             if nodes[rank].kind == "learner":
-                self._learners.blame(nodes[rank], why, whole_host=True)
+                for node in units[rank]:
+                    self._learners.blame(node, why, whole_host=True)
             else:
                 self._learners.add_suspect(nodes[rank].name, why)
                 self._reducers.move(nodes[rank], why)

@@ -26,10 +26,11 @@ from workflow.averaging.pipeline import (
 )
 from workflow.averaging.schemes import GroupSpec
 from workflow.config.loader import Config
-from workflow.errors import BillowError, CheckpointError, QuorumError
+from workflow.errors import BillowError, CheckpointError, NodeLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_index
 from workflow.training.group import Handshake, RankGroup, Replies, Request
+from workflow.training.membership.divergence import RETURNS
 from workflow.training.protocols import Review, StepResult
 from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.stage_group import EVALUATOR, PATIENCE, EvaluatorGroup, StageStates
@@ -84,6 +85,7 @@ class PipelinePlanner:
         self._split: Split | None = None
         self._splitting: ActorFuture | None = None
         self._rewinds = 0  # of the evaluator group, when the stages were last loaded
+        self._divergences = 0  # since the last block that counted
         self._rejected: set[tuple[int, int]] = set()  # (step, micro-batch) with non-finite values
 
     # ------------------------------------------------------------ planning
@@ -191,10 +193,9 @@ class PipelinePlanner:
         reports: list[StageReport] = [replies.results[rank] for rank in range(len(replies.nodes))]
         for stage, ranks in enumerate(block.routes):
             if len({reports[rank].weights for rank in ranks}) > 1:
-                raise QuorumError(
-                    f"The replicas of stage {stage} diverged after step {min(block.steps)}. Check "
-                    "that the optimizer is deterministic and that they run on the same hardware."
-                )
+                self._repeat_diverged(stage, [replies.nodes[rank] for rank in {*ranks}])
+                return Review(agreed=False)
+        self._divergences = 0
         calls = replies.calls
         names = [node.name for node in replies.nodes]
         self.reducers.copies = [[calls[r].payloads for r in sorted({*rs})] for rs in block.routes]
@@ -224,6 +225,20 @@ class PipelinePlanner:
             results[-1].events = events
         self._evaluator.steps = self._learners.steps = max(block.steps) + 1
         return Review(steps=results, step_s=total_s / len(block.steps), overhead_s=overhead_s)
+
+    def _repeat_diverged(self, stage: int, replicas: Sequence[ActorHandle]) -> None:
+        """Have new replicas of a stage repeat the block, from the state before it."""
+        step = min(self._block.steps)
+        why = f"the replicas of stage {stage} diverged after step {step}"
+        self._journal.write("learner/diverged", step=step, why=why)
+        self._divergences += 1
+        if self._divergences > RETURNS:
+            raise QuorumError(
+                f"{why.capitalize()}. Check that the optimizer is deterministic and that they run "
+                "on the same hardware."
+            )
+        for node in replicas:
+            self._group.lose(node, NodeLost(why))
 
     def _journal_block(self, name: str, report: StageReport) -> None:
         kinds = ("forward", "backward", "averaging")
