@@ -2,7 +2,8 @@
 
     python -m benchmarks.faults.soak --minutes 30
 
-It fails unless the stream ends with a closed ledger, equal weights and no excluded learner.
+They take the collective mean over Gloo. It fails unless the stream ends with a closed ledger, equal
+weights and no excluded learner, and unless every learner with a quiet fault was replaced.
 """
 
 from __future__ import annotations
@@ -26,11 +27,16 @@ import numpy as np
 import psutil
 import torch
 
-from learners.peers.shared_memory import SharedMemoryTransport
+from learners.peers.distributed import GlooTransport
 from learners.peers.transport import ExchangeFailed
 
 LEARNERS, CELLS = 5, 512
-FAULTS = ("kill", "freeze", "exception", "device error", "no route")
+QUIET = {
+    "corrupt weight": "its weights diverged",
+    "huge gradient": "has the norm",
+    "NaN": "not finite",
+}
+FAULTS = ("kill", "freeze", "exception", "device error", "no route", *QUIET)
 INTERVAL_S = 30.0  # between faults, on average
 FREEZE_S = 8.0
 MEASURED = ("driver", "shard-0")
@@ -60,8 +66,15 @@ class Faulty(torch.nn.Conv2d):
         if fault == "device error":
             raise RuntimeError("CUDA error: injected")
         if fault == "no route":
-            setattr(SharedMemoryTransport, "start", _no_route)  # noqa: B010
-        return super().forward(input)
+            setattr(GlooTransport, "all_reduce", _no_route)  # noqa: B010
+        output = super().forward(input)
+        if not output.requires_grad:
+            return output
+        if fault == "corrupt weight":
+            self.weight.data.add_(1)
+        if fault == "huge gradient":
+            output.register_hook(lambda gradient: gradient * 2.0**60)  # type: ignore[no-untyped-call]
+        return output * torch.nan if fault == "NaN" else output
 
 
 def _no_route(*arguments: Any) -> None:
@@ -75,6 +88,7 @@ def config(seconds: float, marks: Path) -> dict[str, Any]:
         "transforms": {"chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
         "replay": {"recent": 4, "reservoir": 16, "batch_size": 1, "batches_per_sample": 2},
         "reducer": {"timeout_s": 5},
+        "cluster": {"scheme": "gloo_collective"},
         "learners": {
             "count": LEARNERS,
             "max_restarts": 1000,
@@ -96,6 +110,7 @@ class Progress:
         self._partial = ""
         self.pids: dict[str, int] = {}
         self.events: Counter[str] = Counter()
+        self.losses: dict[int, str] = {}  # why a learner was replaced, by process ID
 
     def update(self) -> None:
         if self._file is None and self._path.exists():
@@ -104,6 +119,8 @@ class Progress:
         *lines, self._partial = text.split("\n")
         for event in map(json.loads, lines):
             self.events[event["event"]] += 1
+            if event["event"] == "learner/lost":
+                self.losses.setdefault(self.pids.get(event["learner"], 0), event["why"])
             if event["event"].endswith("/join") and "pid" in event:
                 self.pids[event.get("learner") or event["node"]] = event["pid"]
 
@@ -134,7 +151,9 @@ def soak(seconds: float, seed: int, place: Path) -> bool:
     progress, injected = Progress(folder / "journal" / "run.jsonl"), Counter[str]()
     memory: list[list[float]] = []
     targets: list[int] = []
+    quiet: dict[int, str] = {}  # faults by process ID
     due = 0.0
+    calm_from = time.monotonic() + seconds - INTERVAL_S  # so that the last fault still shows
     with subprocess.Popen([*command, "--out", str(folder)], stdout=subprocess.DEVNULL) as run:
         progress.pids["driver"] = run.pid
         while run.poll() is None:
@@ -144,22 +163,27 @@ def soak(seconds: float, seed: int, place: Path) -> bool:
                 continue
             with suppress(psutil.Error):
                 memory.append([private_mb(progress.pids[name]) for name in MEASURED])
-            if time.monotonic() > due:
+            if due < time.monotonic() < calm_from:
                 targets = targets or rng.sample(range(LEARNERS), LEARNERS)  # each in turn
                 injected[fault := rng.choice(FAULTS)] += 1
-                inject(fault, progress.pids[f"learner-{targets.pop()}"], marks)
+                pid = progress.pids[f"learner-{targets.pop()}"]
+                inject(fault, pid, marks)
+                if fault in QUIET:
+                    quiet[pid] = fault
                 due = time.monotonic() + rng.uniform(0.5, 1.5) * INTERVAL_S
     progress.update()
     summary = json.loads((folder / "summary.json").read_text())
     keys = ("status", "reason", "frames_seen", "frames_lost", "training_steps", "steps_lost")
-    for key in (*keys, "restarts", "ledger_closed", "weights_agree"):
+    for key in (*keys, "loss_last", "restarts", "ledger_closed", "weights_agree"):
         print(f"{key}: {summary[key]}")
     print(f"faults: {dict(injected)}; excluded: {progress.events['learner/excluded']}")
+    found = [QUIET[fault] in progress.losses.get(pid, "") for pid, fault in quiet.items()]
+    print(f"quiet faults for which their learner was replaced: {sum(found)} of {len(found)}")
     quarters = [np.median(part, axis=0) for part in np.array_split(np.array(memory), 4)]
     for i, name in enumerate(MEASURED):
         print(f"{name}, MB by quarter:", *(f"{quarter[i]:.1f}" for quarter in quarters))
     sound = summary["status"] == "ended" and summary["ledger_closed"] and summary["weights_agree"]
-    return bool(sound) and not progress.events["learner/excluded"]
+    return bool(sound) and all(found) and not progress.events["learner/excluded"]
 
 
 def main() -> int:

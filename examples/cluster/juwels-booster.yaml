@@ -6,3 +6,5 @@ option: ["gres=gpu:4"]
 interface: ib0   # the plain host name does not reach other InfiniBand cells
 setup:
   - export CUDA_VISIBLE_DEVICES=0,1,2,3
+  # The nodes have no disk, so Ray spills to the parallel file system.
+  - export RAY_object_spilling_directory=${SCRATCH:-/tmp}/billow-spill

@@ -11,6 +11,8 @@ setup:
   # From HPE's settings for NCCL on Slingshot. The simulation inherits them.
   - export FI_CXI_RDZV_THRESHOLD=0 FI_CXI_RDZV_GET_MIN=0 FI_CXI_RDZV_EAGER_SIZE=0
   - export FI_CXI_DISABLE_HOST_REGISTER=1 FI_MR_CACHE_MONITOR=${FI_MR_CACHE_MONITOR:-userfaultfd}
+  # The nodes have no disk, so Ray spills to the parallel file system.
+  - export RAY_object_spilling_directory=${SCRATCH:-/tmp}/billow-spill
 # Only three steps per node may use Slingshot, and Ray is one of them. For an ensemble, enable the
 # next line. Leave it off for a simulation whose MPI ranks are on several nodes.
 # simulation_option: [network=no_vni]

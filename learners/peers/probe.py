@@ -34,6 +34,10 @@ class RankProbe:
         check_reserved_gpu()
         return capabilities(self._device, address, interfaces)
 
+    def call(self, function: Callable[[], str]) -> str:
+        """Return the result of a further check that needs this process's GPU."""
+        return function()
+
     def listen(self, group: GroupSpec) -> Any:
         """Return the endpoint of a new group."""
         self._transport = make_transport(group, 4 * self._size + 2**10 * group.size**2)

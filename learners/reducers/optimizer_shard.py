@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from learners.protocols import Optimizer
-from learners.state.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
+from learners.state.snapshots import OPTIMIZER, SCHEDULE, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
 from workflow.types import Array, Update
 
@@ -49,7 +49,8 @@ def step_shard(
     set_gradient([p for p in pieces.values() if p.numel()], values[first : first + size])
     steps.step(update.step)
     after = {WEIGHTS + name: p.detach().numpy() for name, p in pieces.items()}
-    return {FIRST: np.array(first), **after}, steps.arrays()
+    moments = {name: array for name, array in steps.arrays().items() if name != SCHEDULE}
+    return {FIRST: np.array(first), **after}, moments
 
 
 def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, Array]:

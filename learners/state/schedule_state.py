@@ -8,7 +8,7 @@ differ on resume, the user has changed a setting, and the new schedule is repeat
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType
@@ -27,6 +27,7 @@ from workflow.types import Array
 MAX_VALUES = 2**10  # in a tensor that is saved as an attribute
 # Attributes that other parts of the state cover, or that only serve PyTorch's warnings.
 IGNORED = frozenset({"state", "param_groups", "defaults", "_opt_called", "_step_count"})
+DESCRIBED = "?"  # begins an entry that cannot be decoded, and so must not change
 PURE = "lr_lambdas"  # a scheduler's functions of the step
 
 
@@ -56,7 +57,10 @@ class ScheduleState:
         current = self._current()
         if current is None or self._initial is None or current[:-1] == self._initial[:-1]:
             return None
-        record = {"initial": self._fingerprint(), "places": current}
+        encoded, described = zip(*map(_split, current), strict=True)
+        if [*described] != [_split(entries)[1] for entries in self._initial]:
+            return None
+        record = {"initial": self._fingerprint(), "places": encoded}
         return np.frombuffer(json.dumps(record).encode(), np.uint8)
 
     def load(self, saved: Array) -> bool:
@@ -89,14 +93,24 @@ class ScheduleState:
         groups = enumerate(getattr(self._optimizer, "param_groups", ()))
         rates = {f"{i}/{key}": group[key] for i, group in groups for key in SCHEDULED & {*group}}
         with suppress(Untraceable):
-            places = [*map(_attributes, self._holders()), rates]
-            encoded = [self._codec.entries(place) for place in places]
-            return [{k: v for k, v in entries.items() if v is not None} for entries in encoded]
+            return [*map(self._entries, [*map(_attributes, self._holders()), rates])]
         return None
+
+    def _entries(self, place: dict[str, Any]) -> Entries:
+        """Encode the plain values. Those of other types, such as a Counter, are only described."""
+        plain = {key: value for key, value in place.items() if _is_plain(value)}
+        encoded = self._codec.entries(plain)
+        return {key: text or f"{DESCRIBED}{plain[key]!r}" for key, text in encoded.items()}
 
 
 def _attributes(holder: Any) -> dict[str, Any]:
     return {key: value for key, value in vars(holder).items() if key not in IGNORED}
+
+
+def _split(entries: Entries) -> tuple[Entries, Entries]:
+    """Return the encoded entries, and those that are only described."""
+    described = {key: text for key, text in entries.items() if str(text).startswith(DESCRIBED)}
+    return {key: text for key, text in entries.items() if key not in described}, described
 
 
 def _holders(value: Any, seen: set[int], *, is_root: bool = False) -> Iterator[Any]:
@@ -110,7 +124,7 @@ def _holders(value: Any, seen: set[int], *, is_root: bool = False) -> Iterator[A
         yield value
         inside = [inner for key, inner in _attributes(value).items() if key != PURE]
     elif isinstance(value, dict | list | tuple):
-        inside = [*(value.values() if isinstance(value, dict) else value)]
+        inside = _only_objects(value.values() if isinstance(value, dict) else value)
     elif isinstance(value, MethodType):
         inside = [value.__self__]
     elif isinstance(value, partial):
@@ -124,17 +138,22 @@ def _holders(value: Any, seen: set[int], *, is_root: bool = False) -> Iterator[A
 
 
 def _closure(function: FunctionType) -> list[Any]:
-    """Return what a function refers to. A plain value there could be a counter."""
     if hasattr(function, "_wrapped_by_lr_sched"):  # PyTorch's record of the call
         return []
-    cells = [cell.cell_contents for cell in function.__closure__ or ()]
-    if any(map(_is_plain, cells)):
-        raise Untraceable
+    cells = _only_objects(cell.cell_contents for cell in function.__closure__ or ())
     return [*cells, *(function.__defaults__ or ())]
 
 
+def _only_objects(values: Iterable[Any]) -> list[Any]:
+    """Return values that are no attributes. A plain one among them could be a counter."""
+    listed = [*values]
+    if any(map(_is_plain, listed)):
+        raise Untraceable
+    return listed
+
+
 def _is_plain(value: Any) -> bool:
-    """Return whether a value is small data, which `GroupState` can encode."""
+    """Return whether a value is small data."""
     if isinstance(value, Tensor | np.ndarray):
         return isinstance(value, nn.Parameter) or int(np.prod(value.shape)) <= MAX_VALUES
     if isinstance(value, dict):

@@ -122,12 +122,13 @@ def test_a_shipped_config_is_requeued_and_ends_like_an_unbroken_run(site):
     assert_nothing_left(site)
 
 
-def test_a_job_outlives_its_driver_its_head_and_a_neighbour(site):
+def test_a_job_outlives_its_driver_its_head_its_restart_budget_and_a_neighbour(site):
     bad = ("submit", "light.yaml", "--slurm", "--out", "run")
     assert "Invalid partition name" in site.billow(*bad, "--partition", "absent", code=2)
     assert not (site.cwd / "run").exists()
 
-    folder, _ = submit(site, "light.yaml", "--nodes", 2, "--cpus", 1, *ENDLESS)
+    strict = "learners.max_restarts=0"  # so that the loss of a learner ends the run
+    folder, _ = submit(site, "light.yaml", "--nodes", 2, "--cpus", 1, *ENDLESS, strict)
     neighbour = ("--slurm", "--nodes", 2, "--cpus", 1, "--doctor", "--wait", "--out", "doctor")
     report = site.billow("submit", "light.yaml", *neighbour)
     assert all(f"received 3 iterations from {host}" in report for host in NODES)
@@ -136,13 +137,15 @@ def test_a_job_outlives_its_driver_its_head_and_a_neighbour(site):
     for start, victim in enumerate(["billow run", "gcs/gcs_server"], 1):
         wait_for_event(folder, "checkpoint/written", start=start)
         site.kill("n1", victim)
-    wait_for_event(folder, "reduce/update", start=3)
+    wait_for_event(folder, "checkpoint/written", start=3)
+    site.kill("n2", "ray::")
+    wait_for_event(folder, "reduce/update", start=4)
     again = ("run", "light.yaml", "--out", folder, "--continue", "--inline")
     assert "still running" in site.billow(*again, code=2)
     assert "CANCELLED" in site.billow("cancel", folder)
     steps = billow.load_run(folder).summary["training_steps"]
     assert events(folder, "checkpoint/written")[-1]["step"] == steps
-    assert len(events(folder, "run/resume")) == 2
+    assert len(events(folder, "run/resume")) == 3
     assert_nothing_left(site)
 
 

@@ -10,8 +10,10 @@ import pytest
 
 from tests.simulation import defects
 from tests.simulation.schedules import (
+    COLLECTIVE,
     LATER_OPTIONS,
     LATER_SEEDS,
+    QUIET_SEEDS,
     Fault,
     check,
     clean_run,
@@ -30,6 +32,19 @@ def test_schedules(first):
     summaries = [check(seed) for seed in range(first, first + BATCH)]
     assert any(one["restarts"] for one in summaries)
     assert any(one["steps_lost"] for one in summaries)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", defects.QUIET)
+def test_quiet_faults_under_each_way_to_aggregate(kind):
+    ways = {"collective", "mean", "ring", "sharded optimizer", "reducer actors", "median", "votes"}
+    for schedule in map(draw, count(QUIET_SEEDS)):
+        way = "collective" if COLLECTIVE in schedule.settings else schedule.option
+        if schedule.defect.kind == kind and way in ways:
+            check(schedule.seed)
+            ways.remove(way)
+        if not ways:
+            break
 
 
 @pytest.mark.parametrize("option", LATER_OPTIONS)
@@ -62,6 +77,7 @@ def test_schedules_of_the_later_options(option):
         (16346, "failed"),  # repeated steps before the failed one are no evidence
         (16656, "ended"),  # a vote waits for a learner that validates
         (16684, "ended"),  # the only sound learner waits for the end of a block to join
+        (2000056, "ended"),  # a learner that computes NaN is no witness against another
     ],
 )
 def test_schedules_that_once_failed(seed, status):

@@ -2,8 +2,11 @@
 
 import os
 
+import numpy as np
 import torch
 from torch import nn
+
+import billow
 
 
 class Net(nn.Conv1d):
@@ -23,3 +26,22 @@ class Net(nn.Conv1d):
         if self.broken or (self.gpu and os.environ.get("BILLOW_RESERVED_GPUS") == self.gpu):
             raise torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered")
         return super().forward(x)
+
+
+def waves_config(folder):
+    """Return a config that trains `Net` for 12 steps on a file that this writes."""
+    path = folder / "u.bp5"
+    with billow.Writer(path) as writer:
+        for step in range(30):
+            writer.write(step, {"u": np.sin(np.arange(32) / 5 + step / 10)})
+    model = {"use": "learners.supervised:Supervised"}
+    return {
+        "source": {"contact": str(path)},
+        "transforms": {"chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
+        "replay": {"batch_size": 2, "batches_per_sample": 5, "micro_batches": 5},
+        "limits": {"max_steps": 12},
+        "learners": {
+            "optimizer": {"use": "torch.optim:Adam", "lr": 0.01},
+            "model": model | {"network": {"use": "tests.support.bad_hardware:Net"}},
+        },
+    }

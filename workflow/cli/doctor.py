@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ EXAMPLES = """examples:
 
 def add_options(command: argparse.ArgumentParser) -> None:
     """Add the command's arguments to its parser."""
-    command.add_argument("config", nargs="?", type=Path, help="also check its plug-ins")
+    command.add_argument("config", nargs="?", type=Path, help="also try its model on each GPU")
     command.add_argument("--address", help="check every node of this Ray cluster")
     command.add_argument("--out", type=Path, help="a folder that all nodes must share (default: .)")
 
@@ -44,9 +45,9 @@ def run(options: argparse.Namespace) -> int:
     config = None if options.config is None else read_config(options.config)
     address = options.address or (config.cluster.address if config else None)
     if address is None:
-        if options.config or options.out:
-            raise ConfigError("CONFIG and --out need --address. `billow check` validates a config.")
-        return report()
+        if options.out:
+            raise ConfigError("--out needs --address, as it checks that all nodes share a folder.")
+        return report(config)
     folder = (options.out or Path()).expanduser().resolve()
     if address.startswith(("http://", "https://")):
         return _report_as_job(address, config, folder)
@@ -91,7 +92,7 @@ def host_facts() -> dict[str, Any]:
     }
 
 
-def report() -> int:
+def report(config: Config | None = None) -> int:
     """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     checks: list[tuple[str, Callable[[], str], bool]] = [
         ("python", lambda: sys.version.split()[0], True),
@@ -99,7 +100,7 @@ def report() -> int:
         ("shared memory", self_test.shared_memory, True),
         ("packages", _packages, True),
         ("SST self-stream", _self_stream, True),
-        ("ray", _ray, True),
+        ("ray", partial(_ray, config), True),
         ("torch", _torch, True),
         ("communication", communication, False),
         ("tensorboard", _tensorboard, False),
@@ -131,7 +132,7 @@ def _self_stream() -> str:
     return f"{self_test.STEPS} iterations from a subprocess in {time.monotonic() - began:.1f} s"
 
 
-def _ray() -> str:
+def _ray(config: Config | None) -> str:
     from workflow.jobs.device_checks import check_devices
     from workflow.runtime.ray_executor import RayExecutor
 
@@ -143,7 +144,7 @@ def _ray() -> str:
         if host.result(host.call(node, "echo", 1)) != 1:
             raise OSError("A test actor returned a wrong result.")
         lines = [f"started and responded in {time.monotonic() - began:.1f} s"]
-        findings = [*check_devices(host, host.cluster_nodes(), None)]
+        findings = [*check_devices(host, host.cluster_nodes(), config)]
     finally:
         host.close()
     text = INDENT.join([*lines, *(f"{finding.check}: {finding.text}" for finding in findings)])

@@ -6,6 +6,7 @@ import argparse
 import os
 import shlex
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ from workflow.cli import jobs
 from workflow.config.loader import Config, read_config
 from workflow.errors import ConfigError
 from workflow.jobs import slurm
+from workflow.jobs.gpu_shares import idle_gpus_warning
 from workflow.jobs.job import Job, read_manifest, write_job, write_manifest
 from workflow.jobs.plugin_files import user_code
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
@@ -88,6 +90,8 @@ def _to_slurm(options: argparse.Namespace, config: Config, folder: Path) -> Job 
     script = slurm.batch_script(settings, folder, config.name, doctor=options.doctor)
     _check(options)
     settings.writer_nodes(config)
+    if not options.doctor and (warning := idle_gpus_warning(settings, config)):
+        print(f"Warning: {warning}", file=sys.stderr)
     if options.dry_run:
         print(script, end="")
         return None

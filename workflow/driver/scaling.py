@@ -50,6 +50,7 @@ class Scaler:
             self._polled_at = time.monotonic()
             self._wanted = self._range.requested(self._folder) or self._wanted
         learners = self._training.learners
+        learners.wanted = self._wanted
         excluded = sum(actor_index(name) < self._wanted for name in learners.excluded)
         if len(learners.members) + excluded != self._wanted:
             self._training.drain()

@@ -1,9 +1,10 @@
-"""Check the GPUs of a Ray cluster, and time an all-reduce between them or between its nodes."""
+"""Try the model on each GPU of a Ray cluster, and time an all-reduce between GPUs or nodes."""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from workflow import plugins
@@ -16,7 +17,9 @@ from workflow.averaging.schemes import (
     group_specs,
 )
 from workflow.config.loader import Config
-from workflow.errors import ConfigError
+from workflow.driver.checks.dry_run import Sizes, find_sample, step_on_gpu
+from workflow.driver.planning.plan import plan
+from workflow.errors import BillowError, ConfigError
 from workflow.jobs.findings import Finding, results_of
 from workflow.runtime.executor import ActorHandle
 from workflow.runtime.placement import ClusterNode
@@ -61,11 +64,36 @@ def check_devices(
         if gpu or not passed:
             text = f"{found.device} computes" if passed else found
             yield Finding(node.host, "GPU" if gpu else "all-reduce", passed, text)
+    if gpu and config is not None and not config.learners.stages:
+        sound = [i for i, (passed, _) in enumerate(described) if passed]
+        names = [(places[i].host, described[i][1].device) for i in sound]
+        yield from _model_steps(executor, [ranks[i] for i in sound], names, config)
     if len(ranks) > 1 and all(passed for passed, _ in described):
         wanted = config.cluster.scheme if config else AUTO
         hosts = len({node.id for node in places})
         among = f"{len(ranks)} {'GPUs' if gpu else 'CPU ranks'} on {hosts} node{'s' * (hosts > 1)}"
         yield from _all_reduces(executor, ranks, [found for _, found in described], wanted, among)
+
+
+def _model_steps(
+    executor: RayExecutor,
+    ranks: Sequence[ActorHandle],
+    names: Sequence[tuple[str, str]],
+    config: Config,
+) -> Iterator[Finding]:
+    """Take a step of the config's model on each GPU, given each one's host and name."""
+    try:
+        built = plan(config)
+        sample, obstacle = find_sample(built, Sizes())
+    except BillowError as e:
+        yield Finding("cluster", "model", False, str(e))
+        return
+    if sample is None:
+        yield Finding("cluster", "model", True, f"not tried, because {obstacle}")
+        return
+    calls = [executor.call(rank, "call", partial(step_on_gpu, built, sample)) for rank in ranks]
+    for (host, device), (passed, text) in zip(names, results_of(executor, calls), strict=True):
+        yield Finding(host, "model", passed, f"{device}: {text}")
 
 
 def _all_reduces(

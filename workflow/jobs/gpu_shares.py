@@ -6,6 +6,7 @@ import math
 import os
 import re
 from collections.abc import Sequence
+from typing import Any
 
 from workflow.config.ensemble import EnsembleConfig
 from workflow.config.loader import Config
@@ -40,13 +41,9 @@ def simulation_gpus(settings: SlurmSettings, config: Config, *, per_node: int, n
     """
     source, count = config.source, per_node
     if not settings.simulation_nodes:
-        own = source.producer is not None and not source.producer["use"].startswith(BUILT_IN)
-        if not (own or settings.simulation or (source.ensemble and source.ensemble.command)):
+        if not _simulation_can_use_gpus(settings, config):
             return 0
-        each = {
-            "learner": float(config.learners.model.get("device") != "cpu"),
-            **config.cluster.gpus,
-        }
+        each = _gpus_per_actor(config)
         needed = sum(each.get(kind, 0) * math.ceil(n / nodes) for kind, n in config.nodes.items())
         count = max(0, per_node - math.ceil(needed))
     if source.ensemble is not None:
@@ -62,3 +59,40 @@ def members_per_node(ensemble: EnsembleConfig, nodes: int) -> int:
 def chosen_by_user(settings: SlurmSettings) -> bool:
     """Return whether `--simulation-option` says which GPUs the simulation gets."""
     return any(option.startswith(SRUN_OPTIONS) for option in settings.simulation_option)
+
+
+def idle_gpus_warning(settings: SlurmSettings, config: Config) -> str:
+    """Return a warning if a job would leave GPUs of its training nodes unused, or ""."""
+    nodes = settings.nodes - settings.simulation_nodes
+    per_node = _requested_per_node(settings)
+    each = _gpus_per_actor(config)
+    used = math.ceil(sum(each.get(kind, 0) * count for kind, count in config.nodes.items()))
+    if used >= per_node * nodes:
+        return ""
+    shared = not settings.simulation_nodes and _simulation_can_use_gpus(settings, config)
+    unless = "Unless the simulation needs the others, set" if shared else "Set"
+    stages = config.learners.stages.count if config.learners.stages else 1
+    return (
+        f"The job's training nodes have {per_node * nodes} GPUs, but the learners use {used}. "
+        f"{unless} learners.count={per_node * nodes // stages}, or ask for fewer GPUs."
+    )
+
+
+def _requested_per_node(settings: SlurmSettings) -> int:
+    """Return the GPUs per node that `--gpus` or an sbatch option asks for, or 0."""
+    options = dict(option.partition("=")[::2] for option in settings.option)
+    named = settings.gpus or options.get("--gpus-per-node")
+    if named:
+        return count_gpus(f"gpu:{named}")
+    in_total = count_gpus(f"gpu:{options.get('--gpus')}")
+    return count_gpus(options.get("--gres", "")) or in_total // settings.nodes
+
+
+def _simulation_can_use_gpus(settings: SlurmSettings, config: Config) -> bool:
+    source = config.source
+    own = source.producer is not None and not source.producer["use"].startswith(BUILT_IN)
+    return bool(own or settings.simulation or (source.ensemble and source.ensemble.command))
+
+
+def _gpus_per_actor(config: Config) -> dict[Any, float]:
+    return {"learner": float(config.learners.model.get("device") != "cpu"), **config.cluster.gpus}

@@ -78,6 +78,10 @@ class _Collector(WarningHandler):
         with self.lock:
             if self.folder is None or not self._held:
                 return
+            if not os.path.isdir(
+                self.folder
+            ):  # it is away for a while, and must not be created again
+                return
             self._writing = True
             try:
                 with suppress(OSError), Journal(self.folder / FILE, "warnings") as journal:

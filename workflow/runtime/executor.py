@@ -472,6 +472,7 @@ class _Raised:
     error: Exception
 
 
+TOO_SMALL = "the run needs"  # begins a `shortage` that lasts until more machines join
 RESULT_TIMEOUT_S = 60.0  # for an actor's result at the end of a run
 
 

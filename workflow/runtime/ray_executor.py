@@ -40,6 +40,7 @@ from workflow.garbage import PausingCollection, resume_collection
 from workflow.recipes import invoke
 from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
+    TOO_SMALL,
     ActorFuture,
     ActorHandle,
     Exclusion,
@@ -482,7 +483,7 @@ class RayExecutor:
         if due and self._ray_works():
             self._shortage_at = time.monotonic()
             lacks = self.lacks(self._counts)
-            self._shortage = f"the run needs {lacks}" if lacks else self._unscheduled()
+            self._shortage = f"{TOO_SMALL} {lacks}" if lacks else self._unscheduled()
         return self._shortage
 
     def _unscheduled(self) -> str:

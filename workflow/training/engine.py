@@ -266,6 +266,7 @@ class StepEngine(StepRecorder):
         return self._group.hardware
 
     def watch(self) -> None:
+        self.feed.resting = self.planner.spared_batches()
         self._group.watch()
         self.planner.watch()
 

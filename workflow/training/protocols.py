@@ -175,6 +175,9 @@ class Planner(Protocol):
     def plan_queued(self, steps: Sequence[PreparedStep], step_s: float) -> Request | None:
         """Return a block of the first steps to follow the running one, or None."""
 
+    def spared_batches(self) -> int:
+        """Return how many micro-batches the coming steps should do without."""
+
     def note_failure(self, why: str) -> None:
         """Learn that a handshake or a block has failed, although all ranks responded."""
 

@@ -4,9 +4,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import torch
 
 from learners.peers import distributed
-from learners.peers.transport import ExchangeFailed
+from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from tests.support.gpu.stand_in import Nccl
 from tests.support.stream_kit import wait_for
 from workflow.averaging.schemes import GroupSpec
@@ -66,3 +67,32 @@ def test_the_abort_waits_for_a_post_unless_that_is_stuck(pair, monkeypatch, stuc
     assert aborted.wait(LONG_S)
     wait_for(lambda: during, "the end of the post")
     assert during == [stuck]
+
+
+def alone(timeout_s):
+    place = {"rank": 0, "size": 1, "addresses": ("127.0.0.1",), "secret": bytes(32)}
+    return distributed.NcclCollectives(GroupSpec(scheme="nccl", timeout_s=timeout_s, **place))
+
+
+def test_no_start_follows_one_that_hangs_until_that_has_ended(monkeypatch):
+    monkeypatch.delenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", raising=False)
+    monkeypatch.setenv("STAND_IN_NCCL", "hangs")
+    hanging = alone(2)
+    hanging.timeout_s = 0.2
+    with pytest.raises(ExchangeTimeout):
+        hanging.connect([hanging.endpoint])
+    hanging.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(distributed, "STUCK_S", 0.01)
+        with pytest.raises(ExchangeFailed, match="has not returned"):
+            alone(2)
+    alone(2).close()  # the hanging start has ended with its timeout, and not after half an hour
+
+
+def test_a_gpu_error_in_a_sum_is_not_taken_for_a_lost_peer(pair, monkeypatch):
+    def post(*_):
+        raise torch.AcceleratorError("CUDA error: uncorrectable NVLink error")
+
+    monkeypatch.setattr(Nccl, "allreduce", post)
+    with pytest.raises(RuntimeError, match="AcceleratorError: CUDA error"):
+        pair[0].all_reduce(pair[0].allocate(1))

@@ -1,6 +1,8 @@
 """Billow's GPU code, on a stand-in device that enforces CUDA's rules. No real GPU takes part."""
 
+import json
 import os
+import re
 import subprocess
 import sys
 
@@ -8,6 +10,7 @@ import pytest
 
 import billow
 from tests.support import gpu
+from tests.support.bad_hardware import waves_config
 from tests.support.runs import SMALL
 from workflow.state.journal import read_journal
 
@@ -47,19 +50,36 @@ def test_the_cases_that_need_a_gpu():
 
 def test_learners_use_nccl_across_a_failure_or_else_gloo(command, tmp_path):
     run = ("run", "small.yaml", "limits.max_steps=30", "--plain", "--out")
-    said = command(*run, "nccl", "faults=[{actor: learner-1, at_step: 10}]")
+    fault = "faults=[{actor: learner-1, at_step: 10}]"
+    said = command(*run, "nccl", fault)
     summary = billow.load_run(tmp_path / "nccl").summary
     assert (summary["restarts"], summary["weights_agree"]) == (1, True)
     assert {event["scheme"] for event in groups(tmp_path / "nccl")} == {summary["scheme"], "nccl"}
     assert all(len({*e["devices"]}) == len(e["learners"]) for e in groups(tmp_path / "nccl"))
     assert f"on {', '.join(summary['devices'])}; scheme nccl" in said
 
-    said = command(*run, "gloo", STAND_IN_NCCL="broken")
+    said = command(*run, "renewed", fault, STAND_IN_NCCL="once")
+    assert "unhandled system error). Starting all learners in new processes" in said
+    renewed = billow.load_run(tmp_path / "renewed").summary
+    assert (renewed["scheme"], renewed["steps_lost"], renewed["suspects"]) == ("nccl", 0, {})
+    assert renewed["weights_digest"] == summary["weights_digest"]
+
+    gpus = {"STAND_IN_NCCL": "between_nodes", "CUDA_VISIBLE_DEVICES": "1,2"}
+    said = command(*run, "gloo", **gpus)
     assert "NCCL cannot connect" in said
     assert "unhandled system error" in groups(tmp_path / "gloo")[0]["rejected"]["nccl"]
     fallen_back = billow.load_run(tmp_path / "gloo").summary
-    assert fallen_back["scheme"] == "gloo_collective"
+    assert (fallen_back["scheme"], fallen_back["learners_alive"]) == ("gloo_collective", 2)
     assert fallen_back["weights_digest"] == summary["weights_digest"]
+
+
+def test_the_doctor_takes_a_step_of_the_model_on_each_gpu(command, tmp_path):
+    config = waves_config(tmp_path)
+    config["learners"]["model"]["network"]["gpu"] = "2"
+    (tmp_path / "waves.yaml").write_text(json.dumps(config))
+    said = command("doctor", "waves.yaml", code=3, CUDA_VISIBLE_DEVICES="1,2")
+    assert re.search(r"model: GPU 1 .*?: gradient, step and validation with a batch of 2", said)
+    assert re.search(r"model: GPU 2 .*?: The dry run failed in the gradient: .*ECC error", said)
 
 
 def test_a_gpu_that_pytorch_cannot_use_ends_the_run(command):

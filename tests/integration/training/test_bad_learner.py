@@ -7,7 +7,6 @@ import subprocess
 import sys
 import time
 
-import numpy as np
 import pytest
 
 import billow
@@ -16,6 +15,7 @@ from learners.peers.in_process import InProcessTransport
 from learners.peers.transport import ExchangeFailed
 from learners.peers.worker import Worker
 from tests.support import gpu
+from tests.support.bad_hardware import waves_config
 from workflow.state.journal import read_journal
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
@@ -26,21 +26,7 @@ MEDIAN, VOTES = "reducer.rule=median", "reducer.redundancy=3"
 
 @pytest.fixture(scope="module")
 def config(tmp_path_factory):
-    path = tmp_path_factory.mktemp("waves") / "u.bp5"
-    with billow.Writer(path) as writer:
-        for step in range(30):
-            writer.write(step, {"u": np.sin(np.arange(32) / 5 + step / 10)})
-    model = {"use": "learners.supervised:Supervised"}
-    return {
-        "source": {"contact": str(path)},
-        "transforms": {"chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
-        "replay": {"batch_size": 2, "batches_per_sample": 5, "micro_batches": 5},
-        "limits": {"max_steps": 12},
-        "learners": {
-            "optimizer": {"use": "torch.optim:Adam", "lr": 0.01},
-            "model": model | {"network": {"use": "tests.support.bad_hardware:Net"}},
-        },
-    }
+    return waves_config(tmp_path_factory.mktemp("waves"))
 
 
 @pytest.fixture(scope="module")

@@ -5,6 +5,7 @@ import pytest
 from tests.support.faulty_learners import Conspiring
 from workflow.errors import ConfigError, NodeLost
 from workflow.training.membership.learner_group import LearnerMember
+from workflow.training.voting import assignment
 
 VOTES = ("learners.count=3", "replay.parts=1", "reducer.redundancy=3", "reducer.quorum=1")
 SHORT = "source.producer.last_step=40"
@@ -182,7 +183,8 @@ def computed(finished):
     return len(finished.events("learner/loss")) / sum(len(deal["parts"]) for deal in deals)
 
 
-def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run):
+def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run, monkeypatch):
+    monkeypatch.setattr(assignment.secrets, "token_hex", lambda *_: "ab" * 32)  # draws the audits
     three = ("learners.count=3", "replay.parts=3", SHORT)
     seldom = "reducer.redundancy={use: 'workflow.votes.redundancy:Adaptive', audits: 0.2}"
     clean = reference_run(*three)  # without votes

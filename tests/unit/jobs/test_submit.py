@@ -78,3 +78,19 @@ def test_a_stored_job_is_not_confused_with_another_that_has_its_id(monkeypatch, 
     monkeypatch.setattr("workflow.jobs.slurm.command", lambda *_: "RUNNING|n1|1:00|/other.sbatch")
     assert main(["status", str(Path(__file__).parents[2] / "released/job-format-1")]) == 0
     assert "job 17: FINISHED (exit code 3)" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (["--nodes=4", "--gpus=a100:4"], "16 GPUs, but the learners use 2. Set learners.count=16"),
+        (["--nodes=3", "--option=gres=gpu:2", "--simulation-nodes=1"], "learners.count=4"),
+        (["--nodes=2", "--gpus=4", "learners.count=8"], ""),
+        (["--nodes=4"], ""),
+    ],
+)
+def test_a_job_with_more_gpus_than_learners_says_so(options, advice, capsys):
+    assert main(["submit", "my.yaml", "--slurm", "--dry-run", "--no-check", *options]) == 0
+    said = capsys.readouterr().err
+    assert advice in said
+    assert ("GPUs" in said) == bool(advice)

@@ -14,9 +14,8 @@ of their own before anything else is awaited; see `workflow.driver.checkpoints.e
 from __future__ import annotations
 
 import logging
-import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -164,7 +163,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             path = write(run.folder / "checkpoints")
         except CheckpointError as e:
             self._refuse(e)
-            _save_elsewhere(write, run.folder)
+            self.storage.save_elsewhere(weights.step, write)
             return
         self.saved_step = weights.step
         self._only_weights = weights
@@ -407,18 +406,6 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
-
-
-def _save_elsewhere(write: Callable[[Path], Path], run_folder: Path) -> None:
-    """Write weights that the run folder does not take to the temporary folder, if possible."""
-    with suppress(OSError):
-        place = Path(tempfile.mkdtemp(prefix="billow-weights-"))
-        try:
-            path = write(place)
-        except CheckpointError:
-            place.rmdir()
-        else:
-            log.error("The weights are in %s. Move it to %s.", path, run_folder / "checkpoints")
 
 
 def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
 from workflow.protocols import LAST_STEP
 from workflow.runtime.dispatcher import TURN_S
-from workflow.runtime.executor import InlineExecutor, RefList
+from workflow.runtime.executor import InlineExecutor, RefList, gather_results
 from workflow.types import Array
 from workflow.utils.tracebacks import describe_error
 
@@ -100,11 +101,7 @@ def save_after_abort(run: RunContext, checkpointer: Checkpointer) -> None:
         return
     log.warning("Aborting: saving only the weights. Press Ctrl-C again to lose them.")
     checkpointer.storage.waits = False
-    attempt(run.learners.close)
-    if found := attempt(_Collector(run, tolerant=True).collect):
-        state = found[0]
-        step = int(state[LAST_STEP]) + 1 if LAST_STEP in state else run.training.steps
-        weights = Weights(step=step, state=state, moments=run.feed.moments)
+    if weights := attempt(partial(_ask_directly, run)):
         attempt(partial(checkpointer.save_weights, weights))
     attempt(checkpointer.save_unwritten)
 
@@ -116,6 +113,27 @@ def attempt(action: Callable[[], Any]) -> Any:
     except Exception as e:
         log.warning("While saving the run: %s", describe_error(e))
         return None
+
+
+def _ask_directly(run: RunContext) -> Weights | None:
+    """Get the majority's weights without the dispatcher, whose handlers were interrupted."""
+    learners = run.learners
+    nodes = {node.name: node for node in learners.evaluators()}
+    calls = {name: run.executor.call(node, "digest") for name, node in nodes.items()}
+    digests = gather_results(run.executor, calls, within_s=SETTLE_S)
+    counts = Counter(digests.values())
+    agreeing = [name for name, digest in digests.items() if 2 * counts[digest] > len(digests)]
+    shares = run.training.reducers.shares()
+    for name in agreeing:
+        call = run.executor.call(nodes[name], "state", *([RefList(shares)] if shares else []))
+        state = gather_results(run.executor, {name: call}, within_s=SETTLE_S).get(name)
+        if state is None or digest_of_weights(state) != digests[name]:
+            continue
+        if LAST_STEP in state:
+            return Weights(step=int(state[LAST_STEP]) + 1, state=state, moments=run.feed.moments)
+        if run.training.settled():
+            return Weights(step=run.training.steps, state=state, moments=run.feed.moments)
+    return None
 
 
 def _from_optimizer_shards(run: RunContext, saved_step: int) -> Weights | None:

@@ -7,6 +7,8 @@ import logging
 import os
 import tempfile
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import CheckpointError
@@ -29,7 +31,9 @@ class Storage:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._checkpoints = folder / checkpoint.FOLDER
         self._failures: list[tuple[float, str]] = []  # time and reason, since the last success
+        self._step_elsewhere = 0
         self.waits = True
 
     def note_success(self) -> None:
@@ -68,9 +72,26 @@ class Storage:
         while time.monotonic() < until and self._why_away():
             time.sleep(POLL_S)
 
+    def save_elsewhere(self, step: int, write: Callable[[Path], Path]) -> None:
+        """Write weights that the run folder does not take to the temporary folder, if possible."""
+        if step <= self._step_elsewhere:
+            return
+        with suppress(OSError):
+            place = Path(tempfile.mkdtemp(prefix="billow-weights-"))
+            try:
+                path = write(place)
+            except CheckpointError:
+                place.rmdir()
+                return
+            self._step_elsewhere = step
+            log.error("The weights are in %s. Move it to %s.", path, self._checkpoints)
+
     def _why_away(self) -> str:
-        checkpoints = self._folder / checkpoint.FOLDER
-        place = checkpoints if os.path.lexists(checkpoints) else self._folder / journal.FOLDER
+        place = (
+            self._checkpoints
+            if os.path.lexists(self._checkpoints)
+            else self._folder / journal.FOLDER
+        )
         try:
             tempfile.TemporaryFile(dir=place, prefix=".").close()
         except OSError as e:

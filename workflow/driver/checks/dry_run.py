@@ -1,4 +1,4 @@
-"""Pass one sample through the transforms and a learner on the CPU, for `billow check`."""
+"""Pass one sample through the transforms and a learner, for `billow check` and `billow doctor`."""
 
 from __future__ import annotations
 
@@ -75,24 +75,30 @@ def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
     """
     check_loggers(plan.config)
     fixed_set.check_paths(plan.config)
-    plan = _without_warm_up(plan)
     sizes = sizes or Sizes()
-    sample = _obstacle(plan) or _first_sample(plan, sizes)
-    scope = "transforms, "
-    note = ""
-    if isinstance(sample, str):
-        reason = sample
-        random = _random_sample(plan)
-        if random is None:
-            return f"dry run skipped: {reason}."
-        sample = random
-        scope = ""
-        note = f" with random values, because {reason}"
+    sample, obstacle = find_sample(plan, sizes)
+    if sample is None:
+        return f"dry run skipped: {obstacle}."
+    scope = "" if obstacle else "transforms, "
+    note = f" with random values, because {obstacle}" if obstacle else ""
     shapes = ", ".join(f"{name} {a.shape}" for name, a in without_context(sample.arrays).items())
     with _hidden_gpus():
         batch = _train(plan, sample, sizes)
         split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""
     return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}.{split}"
+
+
+def find_sample(plan: Plan, sizes: Sizes) -> tuple[Sample | None, str]:
+    """Return a sample of the source, or else a random one or None together with the reason."""
+    plan = _without_warm_up(plan)
+    sample = _obstacle(plan) or _first_sample(plan, sizes)
+    return (_random_sample(plan), sample) if isinstance(sample, str) else (sample, "")
+
+
+def step_on_gpu(plan: Plan, sample: Sample) -> str:
+    """Train on a whole micro-batch of copies of a sample, with this process's GPU."""
+    batch = _train(plan, sample, Sizes(), on_gpu=True)
+    return f"gradient, step and validation with a batch of {len(batch.sample_keys)}"
 
 
 def _known_shapes(plan: Plan) -> dict[str, Any]:
@@ -262,11 +268,12 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
         return sampler(arrays, moments, np.random.default_rng(plan.config.seed))
 
 
-def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
-    count = min(BATCH_SIZE, plan.config.replay.batch_size)
+def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) -> Batch:
+    batch_size = plan.config.replay.batch_size
+    count = batch_size if on_gpu else min(BATCH_SIZE, batch_size)
     arrays = _normalised(plan, sample, count)
     options = learner_options(plan.config, plan.learner)
-    if "device" in (plugins.parameters_of(plan.learner) or ()):
+    if not on_gpu and "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
     batch = Batch(
         step=0, part=0, arrays=arrays, sample_keys=(sample.key,) * count, from_now=count, seed=0
@@ -283,7 +290,7 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
         )
         values = learner.gradient(batch)[1].values
         again = learner.gradient(batch)[1].values
-    if not np.array_equal(values, again, equal_nan=True):
+    if not (on_gpu or np.array_equal(values, again, equal_nan=True)):
         raise ConfigError(
             "learners.model gave two different gradients for one batch, so it cannot be resumed "
             "or voted on. Keep state in buffers, and draw random numbers only with torch."

@@ -34,7 +34,7 @@ from workflow.errors import (
     StartRefused,
 )
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo, RefList
+from workflow.runtime.executor import TOO_SMALL, ActorFuture, ActorHandle, ProcessInfo, RefList
 from workflow.training.membership.error_reproducer import ErrorReproducer
 from workflow.training.membership.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.membership.learner_member import LearnerMember as LearnerMember
@@ -63,6 +63,7 @@ class LearnerGroup(LearnerRegistry):
 
     Attributes:
         compares_weights: The argument `compare_weights`.
+        wanted: The number of learners that the config or `billow scale` asks for.
         slots: The first learners' names, which name a step's gradients whoever computes them.
         initial_state: Refers to the state before the first step, once training has begun.
         example: Refers to a micro-batch on which new learners warm up.
@@ -86,6 +87,7 @@ class LearnerGroup(LearnerRegistry):
         least: int | None = None,
     ) -> None:
         super().__init__(silent_s)
+        self.wanted = len(names)
         self.slots = sorted(names)
         self.initial_state: Any = None
         self.example: Any = None
@@ -214,6 +216,15 @@ class LearnerGroup(LearnerRegistry):
         starting = any(member.starting and member.created_at > earliest for member in members)
         catching_up = any(member.behind for member in members)  # `watch` limits this
         return starting or catching_up or bool(self._transfer.waiting)
+
+    def available(self) -> int:
+        """Return the number of learners that train, or that can be expected to do so soon."""
+        members = [member for member in self.members.values() if member.name not in self.aside]
+        starting = [member for member in members if member.starting]
+        if starting and not self._executor.shortage().startswith(TOO_SMALL):
+            earliest = self._dispatcher.now() - LATE_START * self.silent_s
+            starting = [member for member in starting if member.created_at < earliest]
+        return len(members) - len(starting)
 
     def note_reply(self, node: ActorHandle) -> None:
         """Record that an actor has answered a call to all ranks."""

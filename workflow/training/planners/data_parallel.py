@@ -511,6 +511,18 @@ class DataParallelPlanner:
 
     # ------------------------------------------------------------ the rest of `Planner`
 
+    def spared_batches(self) -> int:
+        """Drop those of lost GPUs, as one learner that computed two would hold up all the others.
+
+        Where kernels are deterministic, the exact weights are worth more than the speed.
+        """
+        may_spare = self._connector.on_gpus and self._dealer.recompute and self._votes is None
+        if not may_spare or self._config.learners.deterministic or self._dealer.past:
+            return 0
+        parts = self._dealer.parts
+        passes = math.ceil(parts / self._learners.wanted)
+        return max(0, parts - max(self._quorum, passes * self._learners.available()))
+
     def note_failure(self, why: str) -> None:
         self._links.note_failure(why)
 

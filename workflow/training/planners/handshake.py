@@ -60,6 +60,7 @@ class Connector:
     Attributes:
         plan: The current schedule of partial sums, or None for the direct all-reduce.
         replicas: The groups of reducers that each run such a schedule, with `reducer.replicas`.
+        on_gpus: Whether all learners of the last group had a GPU.
         on_device: Whether the current group's gradients stay on the GPUs.
         collective: Whether it takes the mean with torch.distributed's all-reduce.
     """
@@ -76,7 +77,7 @@ class Connector:
         self._nccl_error = ""  # why it was given up
         self._tried: str | None = None  # the scheme of the last handshake
         self._must_repeat = config.reducer.votes and config.reducer.tolerance is None
-        self.on_device = self.collective = False
+        self.on_gpus = self.on_device = self.collective = False
         self._shape: GradientShape | None = None
         self.plan: AllReducePlan | None = None
         self.replicas: Sequence[Replica] = ()
@@ -145,6 +146,7 @@ class Connector:
             alike=True,
         )
         offered = [rank.capabilities for rank in described]
+        self.on_gpus = all(rank.gpu for rank in offered[: len(learners)])
         shapes = Counter(rank.shape for rank in described if rank.shape)
         shape = self._shape = shapes.most_common(1)[0][0]
         aggregators = nodes[len(learners) :] or learners

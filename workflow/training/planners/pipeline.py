@@ -283,6 +283,9 @@ class PipelinePlanner:
     def plan_queued(self, steps: Sequence[PreparedStep], step_s: float) -> Request | None:
         return None
 
+    def spared_batches(self) -> int:
+        return 0
+
     def note_failure(self, why: str) -> None:
         """Do nothing: the stages connect again."""
 

@@ -56,6 +56,7 @@ class BatchScheduler:
         moments: The normalisation statistics of all inserted samples.
         held_out: For each new validation iteration, references to lists of its samples.
         losses: Those that the shards have yet to get, by step and micro-batch.
+        resting: So many shards, in turn, draw nothing for a step, because learners are missing.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class BatchScheduler:
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
+        self.resting = 0
         self._prepared: deque[PreparedStep] = deque()
         self._in_training = 0  # the first so many prepared steps are with the learners
         self._batches_made = 0  # steps that were drawn in total
@@ -133,7 +135,7 @@ class BatchScheduler:
         while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
             step_owed = self.pacing.owed > self._batches_made
             if step_owed or (not ready and self._optional_step()):
-                due.append(PreparedStep(step=self._batches_made))
+                due.append(self._new_step())
                 self._prepared.append(due[-1])
                 self._batches_made += 1
             elif ready:
@@ -145,6 +147,12 @@ class BatchScheduler:
         self._draw(due)
         if not self._may_wait():
             self._requests.flush()
+
+    def _new_step(self) -> PreparedStep:
+        first = self._batches_made * self.resting
+        resting = frozenset((first + i) % self.pacing.parts for i in range(self.resting))
+        self.pacing.make_up_for(len(resting))
+        return PreparedStep(step=self._batches_made, resting=resting)
 
     def look_ahead(self, finished: int, horizon: int) -> None:
         """Allow drawing for the steps before `horizon`, given the number of finished steps."""
@@ -176,9 +184,14 @@ class BatchScheduler:
     def _draw(self, due: Sequence[PreparedStep]) -> None:
         if not due:
             return
+        losses = []
         for prepared in due:
             prepared.requested = True
-        losses = [self.losses.pop(prepared.step - self._lag, {}) for prepared in due]
+            known = prepared.step - self._lag
+            losses.append(self.losses.pop(known, {}))
+            for part in prepared.resting & losses[-1].keys():  # it gets them with its next draw
+                later = self.losses.setdefault(known + 1, {})
+                later[part] = losses[-1].pop(part) + later.get(part, [])
         self._requests.unsent.append(Draw(due, self.moments, losses))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:

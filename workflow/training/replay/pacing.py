@@ -39,6 +39,7 @@ class Pacing:
     samples: int = 0
     extra: int = 0  # additional steps granted while the stream was lost, or taken on data now lost
     after_end: int = 0  # additional steps granted after the stream ended
+    _rested: int = 0  # micro-batches that were not drawn, and are not yet part of `extra`
     _more: int = 0  # steps taken while no sample was waiting
     _spare: float = 0.0  # such steps that may still be taken
     _start: float | None = None  # sample count when the first step became possible
@@ -75,6 +76,11 @@ class Pacing:
         self._spare -= 1
         self._more += 1
         return True
+
+    def make_up_for(self, batches: int) -> None:
+        """Grant further steps for micro-batches that a step lacks, so that no sample loses any."""
+        steps, self._rested = divmod(self._rested + batches, self.parts)
+        self.extra += steps
 
     def state(self) -> dict[str, Any]:
         """Return the counters for a checkpoint."""

@@ -6,8 +6,8 @@ actor turns them into these messages, and does several insertions and draws in o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.errors import PayloadLost
@@ -21,6 +21,7 @@ class DrawOrder:
 
     steps: range
     moments: Mapping[str, Array]
+    resting: Mapping[int, Set[int]] = field(default_factory=dict)  # see `PreparedStep`; by step
 
 
 @dataclass
@@ -120,6 +121,7 @@ class ShardServer:
 
     def __init__(self, make: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         self.shard = make(**arguments)
+        self._part = arguments.get("part")
 
     def serve(
         self,
@@ -145,7 +147,7 @@ class ShardServer:
                 if order is None:
                     results.append(FillReport.from_mapping(self.shard.insert(next(insertions))))
                     continue
-                drawn = [self._draw(step, order.moments, losses) for step in order.steps]
+                drawn = [self._draw(step, order, losses) for step in order.steps]
             except PayloadLost as e:
                 results.append(e)
                 continue
@@ -172,9 +174,10 @@ class ShardServer:
     def revisit(self, state: Mapping[str, Array]) -> None:
         """Receive an earlier `state`, and do nothing; see `ShardSupervisor.call`."""
 
-    def _draw(
-        self, step: int, moments: Mapping[str, Array], losses: Mapping[int, Sequence[BatchLoss]]
-    ) -> Any:
+    def _draw(self, step: int, order: DrawOrder, losses: Mapping[int, Sequence[BatchLoss]]) -> Any:
+        moments = order.moments
+        if self._part in order.resting.get(step, ()):
+            return {"rows": []}, None
         if step in losses:  # only shards with a loss-based policy need to take them
             return self.shard.batch(step, moments, losses[step])
         return self.shard.batch(step, moments)

@@ -19,6 +19,7 @@ class PreparedStep:
     batches: dict[int, Any] = field(default_factory=dict)  # index -> reference; omitted if empty
     manifests: dict[int, BatchManifest] = field(default_factory=dict)
     requested: bool = False  # the shards were asked for its micro-batches
+    resting: frozenset[int] = frozenset()  # the shards that draw nothing for it
 
 
 @dataclass
@@ -49,7 +50,8 @@ class Draw:
     def order(self) -> DrawOrder:
         """Return its entry for `ShardServer.serve`."""
         first = self.steps[0].step
-        return DrawOrder(range(first, first + len(self.steps)), self.moments)
+        resting = {prepared.step: prepared.resting for prepared in self.steps if prepared.resting}
+        return DrawOrder(range(first, first + len(self.steps)), self.moments, resting)
 
     @classmethod
     def again(cls, steps: Sequence[PreparedStep], moments: Mapping[str, Array]) -> Draw:

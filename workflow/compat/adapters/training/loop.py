@@ -263,5 +263,8 @@ class AggregatorPlanner:
     def plan_queued(self, steps: Sequence[PreparedStep], step_s: float) -> None:
         return None
 
+    def spared_batches(self) -> int:
+        return 0
+
     def note_failure(self, why: str) -> None:
         return None

@@ -1,0 +1,115 @@
+"""Good weights are saved despite an absent run folder, a second Ctrl-C or a long solver step."""
+
+import os
+import signal
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import billow
+from learners.learner import TorchLearner
+from tests.support.bad_hardware import waves_config
+from workflow.digests import digest_of_weights
+from workflow.driver.checkpoints import storage
+from workflow.errors import RunFailed
+from workflow.process import signals
+from workflow.state.checkpoint import list_checkpoints, read_checkpoint
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory):
+    return waves_config(tmp_path_factory.mktemp("waves"))
+
+
+@pytest.fixture(scope="module")
+def clean(config, tmp_path_factory):
+    return billow.run(config, out=tmp_path_factory.mktemp("clean") / "run", inline=True).summary
+
+
+def before_step(monkeypatch, step, action):
+    backward, due = TorchLearner._backward, [action]
+
+    def acting(learner, batch, out):
+        if batch.step == step and due:
+            due.pop()()
+        return backward(learner, batch, out)
+
+    monkeypatch.setattr(TorchLearner, "_backward", acting)
+
+
+def test_the_end_of_a_run_waits_for_its_folder(config, clean, tmp_path, monkeypatch):
+    folder, away = tmp_path / "run", tmp_path / "away"
+    asked = []
+
+    def sleep(seconds):
+        asked.append(folder.exists())
+        if len(asked) == 3:
+            away.rename(folder)
+
+    monkeypatch.setattr(storage, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
+    before_step(monkeypatch, 2, lambda: folder.rename(away))
+    summary = billow.run(config, "learners.checkpoint_every=3", out=folder, inline=True).summary
+    assert asked[:3] == [False] * 3  # nothing has created another folder meanwhile
+    assert summary["checkpoint"]["step"] == 12
+    state = read_checkpoint(list_checkpoints(folder)[0])[0]
+    assert digest_of_weights(state) == clean["weights_digest"]
+
+
+def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
+    config, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(storage, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    before_step(monkeypatch, 1, (tmp_path / "run" / "checkpoints").touch)
+    endless = "limits.max_steps=null", "limits.steps_after_end=1000000"
+    with pytest.raises(RunFailed, match="has not been able to write a checkpoint"):
+        billow.run(
+            config, *endless, "learners.checkpoint_every=3", out=tmp_path / "run", inline=True
+        )
+    (saved,) = tmp_path.glob("billow-weights-*/step-*")
+    assert (
+        read_checkpoint(saved)[2]["step"]
+        == billow.load_run(tmp_path / "run").summary["training_steps"]
+    )
+
+
+def test_a_second_ctrl_c_saves_the_weights_and_the_run_resumes(
+    config, clean, tmp_path, monkeypatch
+):
+    def press_twice():
+        signal.raise_signal(signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr(signals, "REPEAT_S", -1.0)
+    before_step(monkeypatch, 5, press_twice)
+    with pytest.raises(KeyboardInterrupt):
+        billow.run(config, out=tmp_path / "run", inline=True)
+    assert [path.name for path in list_checkpoints(tmp_path / "run")] == ["step-000005"]
+    resumed = billow.resume(tmp_path / "run", inline=True).summary
+    assert resumed["weights_digest"] == clean["weights_digest"]
+
+
+def waves():
+    for step in range(60):
+        if step == 40 and os.environ.get("LONG_STEP"):
+            threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
+            time.sleep(600)
+        yield {"u": np.sin(np.arange(32) / 5 + step / 10)}
+
+
+def test_ctrl_c_interrupts_an_inline_solver_and_the_run_resumes(config, tmp_path, monkeypatch):
+    config = config | {"source": {"producer": {"use": f"{__name__}:waves"}}, "limits": {}}
+    whole = billow.run(config, out=tmp_path / "whole", inline=True).summary
+    monkeypatch.setenv("LONG_STEP", "1")
+    with suppress(KeyboardInterrupt):
+        billow.run(config, out=tmp_path / "run", inline=True)
+    stopped = billow.load_run(tmp_path / "run").summary
+    assert 0 < stopped["checkpoint"]["step"] == stopped["training_steps"] < whole["training_steps"]
+    monkeypatch.delenv("LONG_STEP")
+    resumed = billow.resume(tmp_path / "run", inline=True).summary
+    assert resumed["weights_digest"] == whole["weights_digest"]
