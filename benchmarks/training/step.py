@@ -19,7 +19,9 @@ from typing import Any, NamedTuple
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
+from benchmarks.training.checks import cost_of_checks
 from benchmarks.training.other_libraries import available, train
+from workflow.averaging.schemes import GLOO_COLLECTIVE, SHARED_MEMORY
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.state.journal import read_journal
 
@@ -58,6 +60,11 @@ def measure(*, quick: bool) -> list[dict[str, Any]]:
     if not quick:
         rows += [
             compare(case) for compare in (median_rule, nan_attack, votes) for case in (SMALL, LARGE)
+        ]
+        rows += [
+            cost_of_checks(case.name, case.model, scheme)
+            for scheme in (SHARED_MEMORY, GLOO_COLLECTIVE)
+            for case in (SMALL, LARGE)
         ]
     return [*rows, first_step()]
 

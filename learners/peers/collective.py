@@ -37,6 +37,7 @@ Compute = Callable[[Contribution, Tensor, Ready | None], None]
 MEASURE_EVERY = 50  # steps
 REPORTERS = 8  # ranks that report all losses, in case a learner dies before it reports its own
 SKETCH = 4099  # values from which angles are estimated; a prime, which no layer's shape shares
+SAFE_NORM = 1e18  # whose square is finite in float32
 ALIGNMENT = 4  # values; NCCL's fast path needs buffers that start at a multiple of 16 bytes
 TOLERANCE = 1e-3  # between the ranks' squared norms of a sum, which their hardware may round
 
@@ -144,6 +145,10 @@ class CollectiveMean:
             losses=confirmed.values[: len(inputs)].tolist(),
             squares=confirmed.squares.tolist(),
         )
+        longest = np.sqrt(confirmed.squares).sum()  # that a sum of these gradients can be
+        measured = self.checker.checks.gradients and 0 < longest < SAFE_NORM
+        if measured and not math.sqrt(confirmed.squared_norm) < 2 * longest:
+            raise ExchangeFailed("the sum is larger than the gradients that were added")
 
     # ------------------------------------------------------------ the sums
 

@@ -111,5 +111,6 @@ class StepChecker:
 
 def squared_norm(values: Tensor) -> Tensor:
     """Return a float64 scalar on the device of a vector. It overflows where float32 does."""
-    pieces = torch.split(values, PIECE) if values.is_cpu else [values]
-    return torch.stack([piece @ piece for piece in pieces]).sum(dtype=torch.float64)
+    if len(values) <= PIECE or not values.is_cpu:
+        return (values @ values).double()
+    return torch.stack([piece @ piece for piece in values.split(PIECE)]).sum(dtype=torch.float64)

@@ -59,6 +59,7 @@ def _sum_of_words(values: Tensor) -> Tensor:
         octets = octets.clone()
     whole = len(octets) - len(octets) % WORD_BYTES
     total = octets[:whole].view(torch.int64).sum()
-    for position in range(whole, len(octets)):
-        total += octets[position].long() << 8 * (position - whole)
+    if whole < len(octets):
+        last = torch.nn.functional.pad(octets[whole:], (0, whole + WORD_BYTES - len(octets)))
+        total += last.view(torch.int64)[0]
     return total

@@ -19,7 +19,7 @@ from learners.reducers.angles import gram_matrix
 from learners.reducers.reducer import gradient_stats
 from learners.reducers.rules import Mean
 from learners.state.layout import FlatLayout
-from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
+from workflow.averaging.blocks import Block, Checks, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.compat.adapters.on_device import DeviceAllReduce
 from workflow.types import Batch
@@ -124,7 +124,7 @@ def test_training_equals_that_of_one_learner_without_the_bad_gradients(monkeypat
         np.testing.assert_allclose(group[1].state()[name], values, atol=1e-5, err_msg=name)
 
 
-def mean_of(gradients, step, *, quorum=1, prepare=lambda transport: None):
+def mean_of(gradients, step, *, quorum=1, checked=False, prepare=lambda transport: None):
     """Return each rank's update, or its error, and its report."""
     size = gradients.shape[1]
     inputs = [Contribution(str(i), i, (i,)) for i in range(len(gradients))]
@@ -135,6 +135,7 @@ def mean_of(gradients, step, *, quorum=1, prepare=lambda transport: None):
     def run(transport):
         prepare(transport)
         report, mean = StepReport(), CollectiveMean(transport, GradientShape(size, size, 0))
+        mean.checker.checks = Checks(gradients=checked)
         try:
             return complete(mean.run(step, inputs, compute, report, quorum=quorum)), report
         except ExchangeFailed as error:
@@ -196,6 +197,21 @@ def test_no_rank_applies_a_sum_that_another_has_not_completed_or_has_received_wr
     for prepare in leave, garble:
         found = mean_of(np.ones((3, 10), np.float32), 1, prepare=prepare)
         assert [type(update) for update, _ in found] == [ExchangeFailed] * 3
+
+
+@pytest.mark.parametrize("damage", [1e3, np.nan])
+def test_no_rank_applies_a_sum_that_all_have_received_far_too_large(damage):
+    def garble(transport):
+        all_reduce = transport.all_reduce
+
+        def garbled(values):
+            all_reduce(values)()
+            return lambda: values.dtype == torch.float32 and values[0].add_(damage)
+
+        transport.all_reduce = garbled
+
+    found = mean_of(np.ones((3, 10), np.float32), 1, checked=True, prepare=garble)
+    assert all("larger than the gradients" in str(update) for update, _ in found)
 
 
 def test_the_released_device_all_reduce_still_takes_the_mean():
