@@ -7,6 +7,7 @@ The estimate is a model: nothing here has run on a GPU.
 from __future__ import annotations
 
 import importlib.util
+import math
 import statistics
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -27,12 +28,13 @@ from learners.peers.collective import MEASURE_EVERY
 from learners.peers.distributed import GlooTransport
 from learners.reducers.rules import Mean
 from learners.unet import UNet
-from workflow.averaging.blocks import Block, Contribution
+from workflow.averaging.blocks import Block, Checks, Contribution
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
 STEPS = 20  # fewer than `MEASURE_EVERY`, so that none is checked
+CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
 # The model's assumptions: A100s, four to a node, each with a network card of 25 GB/s.
 GRADIENT_GB = 0.4
@@ -129,7 +131,12 @@ def count(build: Callable[[], nn.Module], ranks: int) -> Counts:
             del progress[1:]
             sums.clear()
             block = Block(
-                number=step, steps={step: inputs}, aggregators=(), replicas=1, timeout_s=60
+                number=step,
+                steps={step: inputs},
+                aggregators=(),
+                replicas=1,
+                timeout_s=60,
+                checks=CHECKS,
             )
             report = rank.train(block, [batch(step)])
             assert report.fault is None, report.fault
@@ -155,8 +162,8 @@ def estimate(counts: Counts, ranks: int, compute_ms: float) -> tuple[float, floa
     # Both copy the gradient once, which reads and writes it, and divide it.
     shared_ms = compute_ms + 4 * pass_ms + OPTIMIZER_MS
     ddp_ms = shared_ms + exposed_ms(DDP_LAST_BUCKET)
-    # The tail and the confirmation, the norm, and the host's work while the GPU has none.
-    confirming_ms = 2 * (latency_ms + LAUNCH_MS) + pass_ms + counts.host_ms
+    # The tail and the confirmation, two norms and the checksum, and the host's work meanwhile.
+    confirming_ms = 2 * (latency_ms + LAUNCH_MS) + 3 * pass_ms + counts.host_ms
     step_ms = shared_ms + exposed_ms(max(counts.exposed, DDP_LAST_BUCKET)) + confirming_ms
     checked_ms = sum_ms + 3 * pass_ms  # without overlap, and with norms and sketches
     validation_ms = compute_ms / 3  # one forward pass of a batch's size

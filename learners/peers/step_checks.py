@@ -113,4 +113,6 @@ def squared_norm(values: Tensor) -> Tensor:
     """Return a float64 scalar on the device of a vector. It overflows where float32 does."""
     if len(values) <= PIECE or not values.is_cpu:
         return (values @ values).double()
-    return torch.stack([piece @ piece for piece in values.split(PIECE)]).sum(dtype=torch.float64)
+    return torch.stack([piece @ piece for piece in torch.split(values, PIECE)]).sum(
+        dtype=torch.float64
+    )

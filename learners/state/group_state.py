@@ -58,7 +58,7 @@ class GroupState:
             keys = [k for k in initial | now if now.get(k, "") != initial.get(k, "")]
             for key in [key for key in keys if now.get(key, "") is None]:
                 keys.remove(key)
-                self._warn(key, place[key])
+                self.warn(key, place[key])
             changed.append({k: [initial.get(k), now.get(k)] for k in keys if k not in skipped})
         if not any(changed):
             return None
@@ -124,12 +124,13 @@ class GroupState:
                     entries[key] = None
         return entries
 
-    def _warn(self, key: str, value: Any) -> None:
+    def warn(self, key: str, value: Any) -> None:
+        """Say once that an entry cannot be saved."""
         if key not in self._warned:
             self._warned.add(key)
             log.warning(
-                "learners.optimizer: '%s' in its param_groups (%s) cannot be checkpointed, and is "
-                "lost on resume. Use tensors, numbers, strings, and lists or dicts of them.",
+                "learners.optimizer: '%s' in its state or param_groups (%s) cannot be checkpointed, "
+                "and is lost on resume. Use tensors, numbers, strings, lists or dicts.",
                 key,
                 type(value).__name__,
             )

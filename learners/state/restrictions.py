@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from learners.protocols import Optimizer
-from learners.state.snapshots import GROUPS, WEIGHTS, OptimizerState, view_weights
+from learners.state.snapshots import ENCODED, GROUPS, WEIGHTS, OptimizerState, view_weights
 from learners.torch_optim import has_scheduler
 from workflow.errors import ConfigError
 
@@ -44,7 +44,9 @@ def check_gradients_only(setting: str, network: nn.Module, optimizer: Optimizer)
     if kind.__module__.startswith("torch.") and kind.__name__ not in ELEMENTWISE:
         raise refusal(setting, f"the optimizer {kind.__name__}")
     if _has_shared_state(optimizer, parameters):
-        raise refusal(setting, f"{kind.__name__}, which keeps state in its param_groups")
+        raise refusal(
+            setting, f"{kind.__name__}, which keeps state in its param_groups or in lists"
+        )
 
 
 def _has_shared_state(optimizer: Optimizer, names: Iterable[str]) -> bool:
@@ -53,4 +55,4 @@ def _has_shared_state(optimizer: Optimizer, names: Iterable[str]) -> bool:
     for parameter in stand_ins.values():
         parameter.grad = torch.ones(2)
     state.step(0)
-    return GROUPS in state.arrays()
+    return any(name == GROUPS or name.endswith(ENCODED) for name in state.arrays())

@@ -21,13 +21,14 @@ from learners.state.group_state import GroupState
 from learners.state.layout import FlatLayout, as_real
 from learners.state.schedule_state import ScheduleState
 from learners.torch_optim import Scheduled, TorchOptimizer
-from workflow.errors import CheckpointError, ConfigError
+from workflow.errors import CheckpointError
 from workflow.types import Array
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
 GROUPS = "optimizer/param_groups"  # state key; see `learners.state.group_state`
 SCHEDULE = "optimizer/schedule"  # the same; see `learners.state.schedule_state`
+ENCODED = ".json"  # ends the key of an entry that is neither a tensor nor a number
 CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 
@@ -177,7 +178,16 @@ class OptimizerState:
     def views(self) -> dict[str, Array]:
         """Like `arrays`, sharing their memory where possible."""
         entries = _entries(self._optimizer, self._parameters)
-        arrays = {name: _view(value) for name, value in entries.items()}
+        arrays = {name: _view(value) for name, value in entries.items() if _is_array(value)}
+        others = self._shared.entries({n: v for n, v in entries.items() if n not in arrays})
+        for name, text in others.items():
+            if text is not None:
+                arrays[name + ENCODED] = np.frombuffer(text.encode(), np.uint8)
+        lost = {_owner(name): name for name, text in others.items() if text is None}
+        if lost:  # the optimizer starts such a parameter anew
+            name = next(iter(lost.values()))
+            self._shared.warn(name.removeprefix(OPTIMIZER), entries[name])
+            arrays = {name: array for name, array in arrays.items() if _owner(name) not in lost}
         records = {
             GROUPS: self._shared.save(self._optimizer, self._step),
             SCHEDULE: self._schedule.save(),
@@ -192,8 +202,8 @@ class OptimizerState:
             return {}
         used = {name.rpartition("/")[0] for name in given}
         known = _entries_after_a_step(self._plugin, self._parameters)  # too large to keep
-        wanted = {n: t for n, t in known.items() if n.rpartition("/")[0] in used}
-        shared = {}
+        wanted = {n: t for n, t in known.items() if n.rpartition("/")[0] in used and _is_array(t)}
+        shared = {n: torch.tensor(given.pop(n)) for n in [*given] if n.endswith(ENCODED)}
         if GROUPS in given:
             self._shared.parse(given[GROUPS])
             shared[GROUPS] = torch.tensor(given.pop(GROUPS))
@@ -255,9 +265,13 @@ class OptimizerState:
         for name, tensor in entries.items():
             if name == GROUPS:
                 self._step = self._shared.load(self._optimizer, tensor.numpy())
-            else:
-                entry = name.rpartition("/")[2]
-                state.setdefault(self._parameters[_owner(name)], {})[entry] = tensor
+                continue
+            entry = name.rpartition("/")[2]
+            values = {entry: tensor}
+            if entry.endswith(ENCODED):
+                text = tensor.numpy().tobytes().decode()
+                values = self._shared.decoded({entry.removesuffix(ENCODED): text})
+            state.setdefault(self._parameters[_owner(name)], {}).update(values)
 
 
 def _owner(name: str) -> str:
@@ -279,19 +293,16 @@ def _template(array: Array, expected: Tensor | float | None, device: torch.devic
 def _entries(
     optimizer: OptimizerInstance, parameters: Mapping[str, torch.nn.Parameter]
 ) -> dict[str, Any]:
-    entries = {
+    return {
         f"{OPTIMIZER}{name}/{entry}": value
         for name, parameter in parameters.items()
         for entry, value in optimizer.state.get(parameter, {}).items()
         if value is not None
     }
-    for name, value in entries.items():
-        if not isinstance(value, Tensor | int | float):
-            raise ConfigError(
-                f"learners.optimizer: '{name}' is a {type(value).__name__}, which cannot be "
-                "checkpointed. Optimizer state must consist of tensors and numbers."
-            )
-    return entries
+
+
+def _is_array(value: object) -> bool:
+    return isinstance(value, Tensor | int | float)
 
 
 def _entries_after_a_step(

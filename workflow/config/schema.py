@@ -310,7 +310,9 @@ class LearnersConfig(ConfigSection):
         60.0, description="Seconds before an unresponsive learner is replaced."
     )
     max_restarts: CountOrZero = Field(
-        20, description="Maximum number of restarts per hour, over actors of all kinds."
+        20,
+        description="Maximum number of restarts per hour, over actors of all kinds. Actors that "
+        "are lost together, as with their node, count as one.",
     )
 
 

@@ -53,7 +53,8 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # invalid cells or hold several steps; 7 adds incomplete checkpoints and the source's description;
 # 8 packs the frames of each replay shard into a few files; 9 adds the data's contract, the
 # self-check, digests of the user's code, and the run's rules; 10 adds the schedule's position and
-# the parameters that were frozen or unfrozen, and admits optimizer state that is not finite.
+# the parameters that were frozen or unfrozen, and admits optimizer state that is nested or not
+# finite.
 FORMAT = 10
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from

@@ -68,6 +68,25 @@ class Counting(torch.optim.SGD):
         super().step()
 
 
+class Remembering(torch.optim.Optimizer):
+    """Follows the mean of its last three gradients, which it keeps in a list."""
+
+    def __init__(self, params, lr):
+        super().__init__(params, {"lr": lr})
+
+    def step(self):
+        for p in (p for p in self.param_groups[0]["params"] if p.grad is not None):
+            last = self.state[p]["last"] = [*self.state[p].get("last", ())[-2:], p.grad.clone()]
+            p.data -= self.defaults["lr"] * sum(last) / len(last)
+
+
+class Opaque(torch.optim.Adam):
+    def step(self):
+        super().step()
+        for state in self.state.values():
+            state["helper"] = object()
+
+
 class Plain(torch.optim.SGD):
     pass
 
@@ -110,6 +129,7 @@ SEQUENCE = [scheduler("LinearLR", total_iters=4), scheduler("CosineAnnealingLR",
         (own("hooked"), None, 0),
         (own("Counting"), None, 0),
         (own("Plain"), None, 0),
+        (own("Remembering"), None, 0),
         (own("counting_in_a_closure"), None, 20),
     ],
 )
@@ -145,3 +165,10 @@ def test_changed_settings_give_the_rate_that_they_would_have_reached(lr, milesto
     second = learner(SGD | {"lr": lr}, scheduler("MultiStepLR", milestones=milestones))
     second.load_state(first.state())
     assert train(second, [6]).lr == pytest.approx(rate)
+
+
+def test_state_that_cannot_be_saved_costs_a_warning_and_no_weight(caplog):
+    first, second = train(learner(own("Opaque")), range(4)), learner(own("Opaque"))
+    assert second.load_state(first.state()) == first.digest()
+    assert "/helper' in its state or param_groups (object) cannot be checkpointed" in caplog.text
+    assert train(second, [4]).digest() != first.digest()
