@@ -129,8 +129,8 @@ class GroupState:
         if key not in self._warned:
             self._warned.add(key)
             log.warning(
-                "learners.optimizer: '%s' in its state or param_groups (%s) cannot be checkpointed, "
-                "and is lost on resume. Use tensors, numbers, strings, lists or dicts.",
+                "learners.optimizer: '%s' in its state or param_groups (%s) cannot be "
+                "checkpointed, and is lost on resume. Use tensors, numbers, strings, lists or dicts.",
                 key,
                 type(value).__name__,
             )
