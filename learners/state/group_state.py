@@ -130,7 +130,8 @@ class GroupState:
             self._warned.add(key)
             log.warning(
                 "learners.optimizer: '%s' in its state or param_groups (%s) cannot be "
-                "checkpointed, and is lost on resume. Use tensors, numbers, strings, lists or dicts.",
+                "checkpointed, and is lost on resume. Use tensors, numbers, strings, and lists or "
+                "dicts of them.",
                 key,
                 type(value).__name__,
             )
