@@ -28,7 +28,7 @@ from learners.peers.agreement import own_losses, quorum_reason
 from learners.peers.overlap import Ready
 from learners.peers.step_checks import StepChecker, squared_norm
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport
-from workflow.averaging.blocks import Contribution, GradientShape, StepReport
+from workflow.averaging.blocks import OVERFLOW, Contribution, GradientShape, StepReport
 from workflow.types import Array
 
 # Writes a gradient to a buffer; see `GradientCopier.fill`. It may be called twice for one gradient.
@@ -37,7 +37,6 @@ Compute = Callable[[Contribution, Tensor, Ready | None], None]
 MEASURE_EVERY = 50  # steps
 REPORTERS = 8  # ranks that report all losses, in case a learner dies before it reports its own
 SKETCH = 4099  # values from which angles are estimated; a prime, which no layer's shape shares
-SAFE_NORM = 1e18  # whose square is finite in float32
 ALIGNMENT = 4  # values; NCCL's fast path needs buffers that start at a multiple of 16 bytes
 TOLERANCE = 1e-3  # between the ranks' squared norms of a sum, which their hardware may round
 
@@ -146,7 +145,7 @@ class CollectiveMean:
             squares=confirmed.squares.tolist(),
         )
         longest = np.sqrt(confirmed.squares).sum()  # that a sum of these gradients can be
-        measured = self.checker.checks.gradients and 0 < longest < SAFE_NORM
+        measured = self.checker.checks.gradients and 0 < longest < OVERFLOW
         if measured and not math.sqrt(confirmed.squared_norm) < 2 * longest:
             raise ExchangeFailed("the sum is larger than the gradients that were added")
 

@@ -15,7 +15,14 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from workflow.averaging.blocks import Checks, Contribution, Objection, StepReport, checked_norm
+from workflow.averaging.blocks import (
+    Checks,
+    Contribution,
+    Objection,
+    StepReport,
+    checked_norm,
+    explains,
+)
 
 FAR_LARGER = 100.0  # times the median norm of the learners' gradients
 PIECE = 2**22  # values that a CPU squares at once, which limits the rounding error
@@ -99,7 +106,8 @@ class StepChecker:
         before = self._usual_norm or checks.usual_norm
         usual = statistics.median_low(peers) if len(peers) > 1 else before
         limit = max(min(FAR_LARGER * usual, sys.float_info.max), checks.accepted_norm)
-        uncleared = [i for i, c in enumerate(inputs) if (step, c.part) not in checks.cleared]
+        known = [checks.cleared.get((step, gradient.part), 0.0) for gradient in inputs]
+        uncleared = [i for i, norm in enumerate(known) if not (norm and explains(norm, norms[i]))]
         not_numbers = [] if checks.accepts_nan else [i for i in uncleared if math.isnan(norms[i])]
         # Those come first and alone, which leaves the other learners free to compute them again.
         positions = not_numbers or [i for i in uncleared if norms[i] > limit]

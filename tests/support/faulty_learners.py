@@ -122,13 +122,17 @@ class Blind(Odd):
 
 
 class Broken(Odd):
-    """What learner-0 makes is no number. In training step 3 it does so for learner-1, who died."""
+    """From step 3 on, learner-0 computes NaN: first in place of learner-1, which dies once."""
+
+    computed = False
 
     def gradient(self, batch: Batch, name: str = "") -> tuple[Mapping[str, Any], Gradient]:
-        if self._number == 1 and batch.step == 3:
+        if self._number == 1 and batch.step == 3 and self.computed:
             raise NodeLost("it was mortal")
+        self.computed |= batch.step == 1  # which its replacement never does
         receipt, offer = self._learner.gradient(batch, name)
-        values = offer.values * np.float32(1.0 if self._number else np.nan)
+        broken = self._number == 0 and (batch.step > 3 or name == "learner-1")
+        values = offer.values * np.float32(np.nan if broken else 1.0)
         return receipt, replace(offer, values=values)
 
 

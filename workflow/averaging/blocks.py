@@ -21,6 +21,9 @@ from workflow.protocols import Rule
 from workflow.types import Array
 from workflow.utils.device_errors import is_device_error
 
+SAME_WITHIN = 2.0  # a factor between two norms of one gradient, which other kernels cannot reach
+OVERFLOW = 1e18  # a norm whose square may not be finite in float32
+
 
 class GradientShape(NamedTuple):
     """The layout of a flat gradient."""
@@ -81,7 +84,7 @@ class Checks:
         weights: Whether the learners' weights must be equal.
         gradients: Whether a gradient is suspect if it is not finite, or far larger than its peers.
         usual_norm: That of the last step's gradients, for a step that one learner computes alone.
-        cleared: The (step, micro-batch) of such gradients that are known to follow from the data.
+        cleared: By (step, micro-batch), the norm that is known to follow from the data.
         accepted_norm: No gradient up to this norm is suspect.
         accepts_nan: Nor is NaN.
     """
@@ -89,7 +92,7 @@ class Checks:
     weights: bool = False
     gradients: bool = False
     usual_norm: float = 0.0
-    cleared: tuple[tuple[int, int], ...] = ()
+    cleared: Mapping[tuple[int, int], float] = field(default_factory=dict)
     accepted_norm: float = 0.0
     accepts_nan: bool = False
 
@@ -99,6 +102,12 @@ class Objection(NamedTuple):
 
     checksums: tuple[float, ...] = ()  # of the weights by rank, if they differ; 0 for a reducer
     norms: tuple[tuple[int, float], ...] = ()  # of the suspect gradients, with their positions
+
+
+def explains(known: float, norm: float) -> bool:
+    """Return whether a norm is at most about as large as a known one. NaN counts as the largest."""
+    known, norm = (value if value < OVERFLOW else OVERFLOW for value in (known, norm))
+    return norm <= SAME_WITHIN * known
 
 
 def checked_norm(loss: float, square: float) -> float:
@@ -146,7 +155,7 @@ class Block:
     shards: int = 0
     atomic: bool = False
     hashed: bool = True
-    checks: Checks = Checks()
+    checks: Checks = field(default_factory=Checks)
     traced: bool = False
     disputes: tuple[tuple[int, int], ...] = ()
     queued: bool = False

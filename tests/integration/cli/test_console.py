@@ -16,7 +16,7 @@ from workflow.config.examples import example_names, example_text
 from workflow.process.signals import REPEAT_S
 
 CODE = """\
-import logging, time, warnings
+import contextlib, logging, time, warnings
 import numpy as np
 
 def network(channels=1, warn=False):
@@ -41,6 +41,8 @@ def simulate(seed, shape=(8, 8), alpha=1, warn=False, hang=False):
         yield {"u": np.where(np.arange(8) < 2, -9999.0, u) if warn else u}
     if hang:
         print("hanging")
+        with contextlib.suppress(KeyboardInterrupt):  # as native code does not return for it
+            time.sleep(300)
         time.sleep(300)
 """
 CONFIG = """\
@@ -96,8 +98,7 @@ def test_warnings_stay_on_a_terminal_and_ctrl_c_is_answered_while_the_run_is_bus
     assert (
         main(
             [
-                *commands(block)["start again"],
-                *(w.replace("true", "false") for w in WARN),
+                *commands(block)["resume"],
                 "source.producer.hang=false",
             ]
         )

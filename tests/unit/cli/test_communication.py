@@ -15,7 +15,7 @@ from workflow.cli.communication import communication, explain
         ([""], False, ["ib0", "ib1"], "shared_memory gloo multi_link", "lists fewer than two"),
         (["a"], True, ["ib0"], "shared_memory nccl", "learners share a GPU"),
         (["a", "b"], False, ["ib0"], "shared_memory gloo", "built without NCCL"),
-        (["a", "b"], True, ["ib0", "ib1"], "nccl nccl multi_link", "loss of a link"),
+        (["a", "b"], True, ["ib0", "ib1"], "nccl nccl nccl", "on several hosts"),
     ],
 )
 def test_the_choice_and_its_reasons(gpus, nccl, interfaces, chosen, reason):

@@ -41,10 +41,12 @@ def test_a_learner_of_ones_own_that_cannot_stand_in_for_others_need_not(run_smal
 def test_who_is_at_fault_is_named_and_not_in_whose_place_it_was(run_small):
     run = run_small("learners.use=tests.support.faulty_learners:Broken", inline=True)
     assert run.summary["status"] == "ended", run.explain()
-    (stood_in,) = [e for e in run.events("learner/loss") if "instead_of" in e]
-    assert (stood_in["learner"], stood_in["instead_of"]) == ("learner-0", "learner-1")
+    stood_in = {
+        (e["learner"], e["instead_of"]) for e in run.events("learner/loss") if "instead_of" in e
+    }
+    assert stood_in == {("learner-1", "learner-0")}
     assert set(run.summary["suspects"]) == {"learner-0"}
-    assert all(set(e["suspects"]) == {"learner-0"} for e in run.events("reduce/update"))
+    assert run.summary["updates_skipped"] == 0
 
 
 def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):

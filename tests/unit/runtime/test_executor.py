@@ -1,5 +1,6 @@
 """Nodes in one thread, and the inbox that drives them."""
 
+import itertools
 import time
 from contextlib import suppress
 from types import SimpleNamespace
@@ -168,7 +169,7 @@ def test_who_cannot_do_what_any_node_can_ends_the_run_unless_it_died():
 
 
 def test_restarts_are_counted_by_node_and_limited():
-    restarts = RestartBudget(limit=2)
+    restarts = RestartBudget(limit=2, progress=itertools.count().__next__)
     restarts.note("a", "x")
     restarts.note("b", "x")
     assert restarts.by_node == {"a": 1, "b": 1}

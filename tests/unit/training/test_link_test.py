@@ -78,3 +78,13 @@ def test_nccl_that_fails_between_hosts_gets_new_processes_and_then_gloo(hosts):
     cluster.test()
     cluster.connector.give_up_nccl.assert_called_once_with(BROKEN.why)
     assert (cluster.blamed(), cluster.tester.aside()) == (set(), {})
+
+
+def test_a_passing_outage_costs_no_process_unless_the_group_fails_again():
+    cluster = Cluster(4, lambda hosts: False)
+    cluster.test()
+    cluster.tester.note_progress()
+    cluster.test()
+    cluster.learners.renew.assert_not_called()
+    cluster.test()
+    cluster.learners.renew.assert_called_once()

@@ -155,7 +155,7 @@ class LinkTester:
         self._journal.write("reduce/link_test", step=step, broken=named, lasting=lasting)
         self._failures = 0
         if self._connector.uses_nccl and (not faulty or findings.unexplained(faulty)):
-            self._ladder.climb(self._why)
+            self._ladder.climb(self._why, links_work=not still_broken)
         elif lasting:  # otherwise an outage has ended during the test
             self._act([[nodes[rank] for rank in ranks] for ranks in units], findings, faulty)
         return None

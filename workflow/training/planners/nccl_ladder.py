@@ -21,6 +21,7 @@ class Rung(enum.Enum):
     """What was last tried since a step succeeded."""
 
     RETRY = enum.auto()
+    LATER_RETRY = enum.auto()  # after a test in which all links worked
     COPYING = enum.auto()  # the learners' state, before their processes end
     STARTING = enum.auto()  # the new processes, all of which the first communicator waits for
     NEW_PROCESSES = enum.auto()
@@ -43,9 +44,12 @@ class NcclLadder:
             self._rung = Rung.NEW_PROCESSES
         return self._rung in (Rung.COPYING, Rung.STARTING)
 
-    def climb(self, why: str) -> None:
+    def climb(self, why: str, *, links_work: bool) -> None:
         """Take the next measure. `why` is NCCL's message."""
-        if self._rung is not Rung.RETRY:
+        if self._rung is Rung.RETRY and links_work:  # an outage may have passed
+            self._rung = Rung.LATER_RETRY
+            return
+        if self._rung is Rung.NEW_PROCESSES:
             self._connector.give_up_nccl(why)
             return
         log.warning("NCCL keeps failing (%s). Starting all learners in new processes.", why)

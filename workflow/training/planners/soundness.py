@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from workflow.averaging.blocks import BlockReport, Checks, Objection
+from workflow.averaging.blocks import SAME_WITHIN, BlockReport, Checks, Objection, explains
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.training.membership.divergence import DivergenceResolver
@@ -24,8 +24,6 @@ from workflow.training.membership.error_reproducer import FailedCall
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.reports import Assignment
 
-SAME_WITHIN = 2.0  # a factor between two norms of one gradient, which other kernels cannot reach
-OVERFLOW = 1e18  # a norm whose square may not be finite in float32
 # Once so many suspect gradients of so many steps have followed from the data, their like pass.
 FALSE_ALARMS, RECENT_STEPS = 10, 100
 
@@ -97,7 +95,7 @@ class Soundness:
             weights=True,
             gradients=self._rechecks,
             usual_norm=self._usual_norm,
-            cleared=tuple((one.step, one.part) for one in self._cleared if one.step >= step),
+            cleared={(one.step, one.part): one.norm for one in self._cleared if one.step >= step},
             accepted_norm=SAME_WITHIN * max((n for n in frequent if not math.isnan(n)), default=0),
             accepts_nan=any(map(math.isnan, frequent)),
         )
@@ -166,7 +164,7 @@ class Soundness:
                 errors={suspect.node: why},
                 give_up=partial(self._clear, suspect),
                 suspicion=why,
-                confirms=partial(_confirms, suspect.norm),
+                confirms=lambda norm: explains(norm, suspect.norm),
             )
         )
 
@@ -190,9 +188,3 @@ def _suspects(assignment: Assignment, finished: int, objection: Objection) -> li
 def _as_number(digest: str) -> float:
     """Let a digest stand in for a checksum that has missed a difference."""
     return float(1 + zlib.crc32(digest.encode()))
-
-
-def _confirms(suspect: float, other: float) -> bool:
-    """Return whether another learner's norm is about as large, or also not a number."""
-    bound = suspect if suspect < OVERFLOW else OVERFLOW
-    return not other * SAME_WITHIN < bound
