@@ -108,9 +108,11 @@ class StepChecker:
         limit = max(min(FAR_LARGER * usual, sys.float_info.max), checks.accepted_norm)
         known = [checks.cleared.get((step, gradient.part), 0.0) for gradient in inputs]
         uncleared = [i for i, norm in enumerate(known) if not (norm and explains(norm, norms[i]))]
+        too_large = [i for i in uncleared if norms[i] > limit]
         not_numbers = [] if checks.accepts_nan else [i for i in uncleared if math.isnan(norms[i])]
+        not_finite = not_numbers + [i for i in too_large if math.isinf(norms[i])]
         # Those come first and alone, which leaves the other learners free to compute them again.
-        positions = not_numbers or [i for i in uncleared if norms[i] > limit]
+        positions = not_finite or too_large
         suspects = tuple((position, norms[position]) for position in positions)
         if peers and not suspects:
             self._usual_norm = statistics.median_low(peers)

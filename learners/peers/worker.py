@@ -439,8 +439,11 @@ class Worker:
         reports = []
         fault = None
         objection = None
+        first_checksum = 0.0
         try:
             self._prepare_reduction(block)
+            if block.checks.first_weights:
+                first_checksum = float(self._checker.checksum())
             for step in block.steps:
                 carried = {**self._carried}
                 report = yield from self._step(transport, block, step, batches)
@@ -465,6 +468,7 @@ class Worker:
             objection=objection,
             weights=weights,
             checksum=float(self._checker.checksum()) if readable else 0.0,
+            first_checksum=first_checksum,
             sent_bytes=transport.sent_bytes,
             total_s=time.perf_counter() - began,
             overhead_s=saving_s + time.perf_counter() - stopped,

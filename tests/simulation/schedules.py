@@ -200,6 +200,8 @@ def draw(seed):
         spare=rng.random() < 0.3,
         single=rng.random() < 0.4,
     )
+    if (learners, defect.kind) == (2, "corrupt update") and not defect.once:
+        defect = replace(defect, single=True)  # nothing shows which of two always errs alike
     # Nothing shows a change of the weights while their learner is the only one left.
     witnesses = learners - 1 - len({fault.actor for fault in schedule.faults} - {defect.learner})
     unseen = witnesses < 1 and defect.kind.startswith("corrupt")

@@ -78,6 +78,9 @@ def test_schedules_of_the_later_options(option):
         (16656, "ended"),  # a vote waits for a learner that validates
         (16684, "ended"),  # the only sound learner waits for the end of a block to join
         (2000056, "ended"),  # a learner that computes NaN is no witness against another
+        (2000462, "ended"),  # with ballots, a weight changes in the last update
+        (2000734, "ended"),  # one of two learners is wrong in the first step after a checkpoint
+        (2001219, "ended"),  # a norm overflows in the first step, where no usual one is known
     ],
 )
 def test_schedules_that_once_failed(seed, status):

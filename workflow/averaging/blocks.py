@@ -82,6 +82,7 @@ class Checks:
 
     Attributes:
         weights: Whether the learners' weights must be equal.
+        first_weights: Whether they also report the checksum with which they begin the block.
         gradients: Whether a gradient is suspect if it is not finite, or far larger than its peers.
         usual_norm: That of the last step's gradients, for a step that one learner computes alone.
         cleared: By (step, micro-batch), the norm that is known to follow from the data.
@@ -90,6 +91,7 @@ class Checks:
     """
 
     weights: bool = False
+    first_weights: bool = False
     gradients: bool = False
     usual_norm: float = 0.0
     cleared: Mapping[tuple[int, int], float] = field(default_factory=dict)
@@ -289,6 +291,7 @@ class BlockReport:
     objection: Objection | None = None  # to the next step
     weights: str = ""  # digest after the last of them
     checksum: float = 0.0  # of the same weights, if they are compared
+    first_checksum: float = 0.0  # of those before the block, if it asks for that
     sent_bytes: int = 0
     total_s: float = 0.0
     overhead_s: float = 0.0  # for hashing the weights, and for saving them in an atomic block

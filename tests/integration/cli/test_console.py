@@ -77,6 +77,7 @@ def commands(block):
     return {purpose: shlex.split(words) for purpose, words in found}
 
 
+@pytest.mark.filterwarnings("ignore:.*from the network")
 def test_warnings_stay_on_a_terminal_and_ctrl_c_is_answered_while_the_run_is_busy():
     with on_a_terminal(*RUN, *WARN, "--inline", "source.producer.hang=true") as terminal:
         terminal.read_until("hanging")

@@ -33,6 +33,10 @@ class DivergenceResolver:
         self._unresolved: dict[int, Checksums] = {}  # the same, where there was no majority
         self._returns: Counter[int] = Counter()  # by the step that was returned to
 
+    def undecided(self) -> bool:
+        """Return whether the learners have differed at a step that they have yet to agree on."""
+        return bool(self._unresolved)
+
     def note_agreed(self, checksums: Mapping[int, float]) -> None:
         """Record checksums that several learners had, by the number of steps taken."""
         self._agreed.update((steps, value) for steps, value in checksums.items() if value)
@@ -41,9 +45,10 @@ class DivergenceResolver:
 
     def name_dissenters(self) -> None:
         """Replace the learners that a repetition has proved wrong. Call this between blocks."""
-        for step in [step for step in self._unresolved if step in self._agreed]:
+        passed = [s for s in self._unresolved if s in self._agreed or s < self._learners.steps]
+        for step in passed:
             checksums = self._unresolved.pop(step)
-            if self._agreed[step] in checksums.values():
+            if self._agreed.get(step) in checksums.values():
                 self._replace_others(step, checksums, self._agreed[step], "the repeated step")
 
     def resolve(self, step: int, checksums: Checksums) -> None:
@@ -64,6 +69,7 @@ class DivergenceResolver:
 
     def _replace_others(self, step: int, checksums: Checksums, right: float, source: str) -> None:
         learners = self._learners
+        self._unresolved.pop(step, None)
         why = f"its weights diverged from those of {source}"
         for node, checksum in checksums.items():
             if checksum != right and learners.member_of(node) is not None:

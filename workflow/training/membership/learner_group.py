@@ -62,7 +62,6 @@ class LearnerGroup(LearnerRegistry):
         least: The number of learners that training needs; by default all.
 
     Attributes:
-        compares_weights: The argument `compare_weights`.
         wanted: The number of learners that the config or `billow scale` asks for.
         slots: The first learners' names, which name a step's gradients whoever computes them.
         initial_state: Refers to the state before the first step, once training has begun.
@@ -103,7 +102,7 @@ class LearnerGroup(LearnerRegistry):
         self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._start = start
-        self.compares_weights = compare_weights
+        self._compare_weights = compare_weights
         self._local = local
         self._least = len(names) if least is None else least
 
@@ -246,7 +245,7 @@ class LearnerGroup(LearnerRegistry):
             return
         self.digest, count = Counter(digests.values()).most_common(1)[0]
         self._agreement.record(digests)
-        if count == len(digests) or not self.compares_weights:
+        if count == len(digests) or not self._compare_weights:
             return
         if 2 * count <= len(digests):
             self._journal.write("learner/diverged", step=self.steps - 1, why="no majority")

@@ -19,7 +19,6 @@ from workflow.averaging.blocks import (
     Block,
     BlockReport,
     CarriedKeys,
-    Checks,
     Contribution,
     FaultKind,
 )
@@ -202,7 +201,7 @@ class DataParallelPlanner:
                 learners.example = next(iter(first.batches.values()))
             if self._warms_up and not learners.warm_up():
                 return []
-        if self._links.busy() or self._set_aside():
+        if self._links.busy() or self._soundness.busy() or self._set_aside():
             return []
         names = sorted(learners.in_step(), key=actor_index)
         ready = names and self._enough(names) and self._carried.prepare(learners)
@@ -330,7 +329,7 @@ class DataParallelPlanner:
             steps={step.step: inputs},
             unverified=tuple(sorted(vote.unverified)),
             rule=self._votes.rule,
-            checks=Checks(),  # the ballots have compared weights and gradients
+            checks=replace(block.checks, gradients=False),  # the ballots have compared those
         )
         missing = {step.step: sorted(vote.digests.keys() - vote.gradients)}
         return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
@@ -383,8 +382,9 @@ class DataParallelPlanner:
         self._learners.invalidate({replies.nodes[rank].name for rank in out_of_sync})
 
         sound = [rank for rank in in_sync if rank not in spoilt]
-        rolled_back = assignment.block.atomic and replies.failed()
-        stopped = {} if rolled_back else {rank: reports[rank] for rank in sound if rank in reports}
+        # A failed block that is undone, or that ballots will follow, needs no verdict.
+        moot = replies.failed() and (assignment.block.atomic or self._votes is not None)
+        stopped = {} if moot else {rank: reports[rank] for rank in sound if rank in reports}
         verdict = self._soundness.judge(assignment, stopped)
 
         review = Review()

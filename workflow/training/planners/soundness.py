@@ -84,6 +84,10 @@ class Soundness:
         self._usual_norm = 0.0
         self._unchecked: int | None = None  # a step at which a Byzantine learner misled its peers
 
+    def busy(self) -> bool:
+        """Return whether training must wait, as no learner may go on alone while one is wrong."""
+        return self._resolver.undecided() and self._learners.expects_learner()
+
     def checks(self, step: int) -> Checks:
         """Return the checks for a block that begins with this step."""
         if len(self._learners.members) < 2 or step == self._unchecked:
@@ -93,6 +97,7 @@ class Soundness:
         frequent = [one.norm for one in self._cleared] if len(self._cleared) >= FALSE_ALARMS else []
         return Checks(
             weights=True,
+            first_weights=self._resolver.undecided(),
             gradients=self._rechecks,
             usual_norm=self._usual_norm,
             cleared={(one.step, one.part): one.norm for one in self._cleared if one.step >= step},
@@ -109,11 +114,17 @@ class Soundness:
         verdict = Verdict(step=first + len(finished))
         if finished:
             self._usual_norm = finished[-1].usual_norm or self._usual_norm
+        began_with = {report.first_checksum for report in reports.values()}
+        if len(began_with) == 1:
+            verdict.agreed[first] = began_with.pop()
         if not self._tolerated():  # otherwise it may be a lie
-            verdict.agreed = {first + i: one.checksum for i, one in enumerate(finished)}
+            verdict.agreed |= {first + i: one.checksum for i, one in enumerate(finished)}
 
         checksums = {rank: report.checksum for rank, report in reports.items()}
-        if len(set(checksums.values())) == 1 < len({report.weights for report in reports.values()}):
+        compared = assignment.block.checks.weights
+        if compared and len(set(checksums.values())) == 1 < len(
+            {report.weights for report in reports.values()}
+        ):
             checksums = {rank: _as_number(report.weights) for rank, report in reports.items()}
         objection = self._credible([r.objection for r in reports.values() if r.objection])
         if objection is None:
@@ -124,9 +135,7 @@ class Soundness:
             verdict.suspects = _suspects(assignment, len(finished), objection)
 
         stated = {assignment.nodes[rank]: value for rank, value in checksums.items() if value}
-        # With votes, the ballots of the next step compare the weights that a block ends with.
-        compared = self._learners.compares_weights or objection is not None
-        if len(set(stated.values())) > 1 and compared:
+        if len(set(stated.values())) > 1:
             verdict.checksums = stated
         elif len(set(stated.values())) == 1 < len(stated):
             verdict.agreed[verdict.step] = next(iter(stated.values()))
