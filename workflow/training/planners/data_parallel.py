@@ -19,6 +19,7 @@ from workflow.averaging.blocks import (
     Block,
     BlockReport,
     CarriedKeys,
+    Checks,
     Contribution,
     FaultKind,
 )
@@ -329,7 +330,7 @@ class DataParallelPlanner:
             steps={step.step: inputs},
             unverified=tuple(sorted(vote.unverified)),
             rule=self._votes.rule,
-            checks=replace(block.checks, gradients=False),  # the ballots have compared those
+            checks=Checks(),  # the ballots have compared the weights and the gradients
         )
         missing = {step.step: sorted(vote.digests.keys() - vote.gradients)}
         return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
@@ -436,7 +437,7 @@ class DataParallelPlanner:
         """Bring the groups up to date, once the engine has recorded a block's steps."""
         if steps:
             digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
-            if verdict.checksums:  # none is the run's digest until the verdict is carried out
+            if verdict.checksums and self._votes is None:  # the verdict decides which is right
                 digests = dict.fromkeys(digests, "")
             self._on_committed(assignment, replies, digests, steps)
         if not self._group.busy():  # otherwise the first step of the queued block finds the same

@@ -121,10 +121,7 @@ class Soundness:
             verdict.agreed |= {first + i: one.checksum for i, one in enumerate(finished)}
 
         checksums = {rank: report.checksum for rank, report in reports.items()}
-        compared = assignment.block.checks.weights
-        if compared and len(set(checksums.values())) == 1 < len(
-            {report.weights for report in reports.values()}
-        ):
+        if len(set(checksums.values())) == 1 < len({report.weights for report in reports.values()}):
             checksums = {rank: _as_number(report.weights) for rank, report in reports.items()}
         objection = self._credible([r.objection for r in reports.values() if r.objection])
         if objection is None:
@@ -195,5 +192,5 @@ def _suspects(assignment: Assignment, finished: int, objection: Objection) -> li
 
 
 def _as_number(digest: str) -> float:
-    """Let a digest stand in for a checksum that has missed a difference."""
+    """Let a digest stand in for a checksum that was not taken, or has missed a difference."""
     return float(1 + zlib.crc32(digest.encode()))
