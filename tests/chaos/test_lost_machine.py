@@ -36,6 +36,16 @@ def cluster():
     made.shutdown()
 
 
+def add_node(cluster, attempts=3):
+    """Ray gives a new node 30 s, which a busy machine can exceed."""
+    try:
+        return cluster.add_node(**MANY)
+    except Exception as error:
+        if attempts == 1 or "timed out during startup" not in str(error).lower():
+            raise
+        return add_node(cluster, attempts - 1)
+
+
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize(
     "how",
@@ -47,7 +57,7 @@ def cluster():
     ids=["one reducer", "votes", "reducers that send weights"],
 )
 def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_path, how):
-    doomed = cluster.add_node(**MANY)
+    doomed = add_node(cluster)
     (tmp_path / "small.yaml").write_text(SMALL)
     folder = tmp_path / "run"
     options = [
@@ -63,7 +73,7 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
         while not any(e["event"] == "reduce/update" for e in events(folder)):
             assert run.poll() is None, run.communicate()[0]
             time.sleep(0.1)
-        cluster.add_node(**MANY)  # where there is room for what is started again
+        add_node(cluster)  # where there is room for what is started again
         cluster.remove_node(doomed, allow_graceful=False)
         said, _ = run.communicate(timeout=400)
     assert run.returncode == 0, said
@@ -77,7 +87,7 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
 def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead_machine(
     cluster, tmp_path
 ):
-    doomed, folder = cluster.add_node(**MANY), tmp_path / "run"
+    doomed, folder = add_node(cluster), tmp_path / "run"
     address = f"cluster.address={cluster.address}"
     options = [
         "cluster.cpus={transform: 2}",  # more than the head has
@@ -99,7 +109,7 @@ def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead
                 assert run.poll() is None, run.communicate()[0]
                 time.sleep(0.1)
             cluster.remove_node(doomed, allow_graceful=False)
-            cluster.add_node(**MANY)
+            add_node(cluster)
             said, _ = run.communicate(timeout=300)
         finally:
             run.kill()
