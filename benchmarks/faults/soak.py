@@ -151,6 +151,7 @@ def soak(seconds: float, seed: int, place: Path) -> bool:
     progress, injected = Progress(folder / "journal" / "run.jsonl"), Counter[str]()
     memory: list[list[float]] = []
     targets: list[int] = []
+    faults: list[str] = []
     quiet: dict[int, str] = {}  # faults by process ID
     due = 0.0
     calm_from = time.monotonic() + seconds - INTERVAL_S  # so that the last fault still shows
@@ -165,7 +166,9 @@ def soak(seconds: float, seed: int, place: Path) -> bool:
                 memory.append([private_mb(progress.pids[name]) for name in MEASURED])
             if due < time.monotonic() < calm_from:
                 targets = targets or rng.sample(range(LEARNERS), LEARNERS)  # each in turn
-                injected[fault := rng.choice(FAULTS)] += 1
+                faults = faults or rng.sample(FAULTS, len(FAULTS))
+                fault = faults.pop()
+                injected[fault] += 1
                 pid = progress.pids[f"learner-{targets.pop()}"]
                 inject(fault, pid, marks)
                 if fault in QUIET:
