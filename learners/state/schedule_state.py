@@ -26,7 +26,7 @@ from workflow.types import Array
 
 MAX_VALUES = 2**10  # in a tensor that is saved as an attribute
 # Attributes that other parts of the state cover, or that only serve PyTorch's warnings.
-IGNORED = frozenset({"state", "param_groups", "defaults", "_opt_called", "_step_count"})
+IGNORED = frozenset({"state", "param_groups", "_opt_called"})
 DESCRIBED = "?"  # begins an entry that cannot be decoded, and so must not change
 PURE = "lr_lambdas"  # a scheduler's functions of the step
 

@@ -68,6 +68,18 @@ class Counting(torch.optim.SGD):
         super().step()
 
 
+class CountingInDefaults(torch.optim.SGD):
+    def step(self):
+        self.defaults["taken"] = self.defaults.get("taken", 0) + 1
+        self.param_groups[0]["lr"] = 0.1 / self.defaults["taken"]
+        super().step()
+
+
+class Noam(lr_scheduler.LRScheduler):
+    def get_lr(self):
+        return [lr * self._step_count**-0.5 for lr in self.base_lrs]
+
+
 class Remembering(torch.optim.Optimizer):
     """Follows the mean of its last three gradients, which it keeps in a list."""
 
@@ -128,6 +140,8 @@ SEQUENCE = [scheduler("LinearLR", total_iters=4), scheduler("CosineAnnealingLR",
         (SGD, scheduler("SequentialLR", schedulers=SEQUENCE, milestones=[4]), 0),
         (own("hooked"), None, 0),
         (own("Counting"), None, 0),
+        (own("CountingInDefaults"), None, 0),
+        (SGD, {"use": f"{__name__}:Noam"}, 0),
         (own("Plain"), None, 0),
         (own("Remembering"), None, 0),
         (own("counting_in_a_closure"), None, 20),
