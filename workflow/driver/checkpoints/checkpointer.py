@@ -134,7 +134,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if self._writing is not None and self.best:
             wait([self._writing], WRITE_S)
         super().turn()
-        self.storage.require_hope()
+        self.storage.raise_if_failing()
 
     def finish(self) -> None:
         self.storage.await_folder()
@@ -258,9 +258,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         run = self._run
         self._taken = data.step // self._every
         source = run.learners.source() or run.learners.able()[0]
-        shares = run.training.reducers.shares()
-        arguments = [RefList(shares)] if shares else []
-        request = run.executor.call(source.node, "state", *arguments)
+        request = request_state(run, source.node)
         snapshot = RunSnapshot(
             **vars(data),
             weights=request.reference,
@@ -406,6 +404,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
+
+
+def request_state(run: RunContext, learner: ActorHandle) -> ActorFuture:
+    """Ask a learner for its state, completed by any shards of the optimizer or of stages."""
+    shares = run.training.reducers.shares()
+    return run.executor.call(learner, "state", *([RefList(shares)] if shares else []))
 
 
 def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:

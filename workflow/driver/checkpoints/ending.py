@@ -14,14 +14,14 @@ from functools import partial
 from typing import Any
 
 from workflow.digests import digest_of_weights
-from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights
+from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights, request_state
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
 from workflow.protocols import LAST_STEP
 from workflow.runtime.dispatcher import TURN_S
-from workflow.runtime.executor import InlineExecutor, RefList, gather_results
+from workflow.runtime.executor import InlineExecutor, gather_results
 from workflow.types import Array
 from workflow.utils.tracebacks import describe_error
 
@@ -117,15 +117,13 @@ def attempt(action: Callable[[], Any]) -> Any:
 
 def _ask_directly(run: RunContext) -> Weights | None:
     """Get the majority's weights without the dispatcher, whose handlers were interrupted."""
-    learners = run.learners
-    nodes = {node.name: node for node in learners.evaluators()}
+    nodes = {node.name: node for node in run.learners.evaluators()}
     calls = {name: run.executor.call(node, "digest") for name, node in nodes.items()}
     digests = gather_results(run.executor, calls, within_s=SETTLE_S)
     counts = Counter(digests.values())
     agreeing = [name for name, digest in digests.items() if 2 * counts[digest] > len(digests)]
-    shares = run.training.reducers.shares()
     for name in agreeing:
-        call = run.executor.call(nodes[name], "state", *([RefList(shares)] if shares else []))
+        call = request_state(run, nodes[name])
         state = gather_results(run.executor, {name: call}, within_s=SETTLE_S).get(name)
         if state is None or digest_of_weights(state) != digests[name]:
             continue
@@ -205,8 +203,7 @@ class _Collector:
         source = learners.source()
         if source is None or source.name not in learners.in_step():
             return None
-        shares = run.training.reducers.shares()
-        call = run.executor.call(source.node, "state", *([RefList(shares)] if shares else []))
+        call = request_state(run, source.node)
         states: list[Mapping[str, Array]] = []
         majority: list[str] = []
 

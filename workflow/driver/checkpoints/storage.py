@@ -47,7 +47,7 @@ class Storage:
         failures = self._failures  # the writer thread may replace them
         return bool(failures) and time.monotonic() > failures[-1][0] + RETRY_S
 
-    def require_hope(self) -> None:
+    def raise_if_failing(self) -> None:
         """Raise CheckpointError if checkpoints have kept failing for `PATIENCE_S`."""
         failures = self._failures
         if failures and failures[-1][0] - failures[0][0] > PATIENCE_S:
