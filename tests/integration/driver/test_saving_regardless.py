@@ -13,22 +13,11 @@ import pytest
 
 import billow
 from learners.learner import TorchLearner
-from tests.support.bad_hardware import waves_config
 from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints import storage
 from workflow.errors import RunFailed
 from workflow.process import signals
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
-
-
-@pytest.fixture(scope="module")
-def config(tmp_path_factory):
-    return waves_config(tmp_path_factory.mktemp("waves"))
-
-
-@pytest.fixture(scope="module")
-def clean(config, tmp_path_factory):
-    return billow.run(config, out=tmp_path_factory.mktemp("clean") / "run", inline=True).summary
 
 
 def before_step(monkeypatch, step, action):
@@ -42,7 +31,7 @@ def before_step(monkeypatch, step, action):
     monkeypatch.setattr(TorchLearner, "_backward", acting)
 
 
-def test_the_end_of_a_run_waits_for_its_folder(config, clean, tmp_path, monkeypatch):
+def test_the_end_of_a_run_waits_for_its_folder(wave_config, undisturbed, tmp_path, monkeypatch):
     folder, away = tmp_path / "run", tmp_path / "away"
     asked = []
 
@@ -53,15 +42,17 @@ def test_the_end_of_a_run_waits_for_its_folder(config, clean, tmp_path, monkeypa
 
     monkeypatch.setattr(storage, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
     before_step(monkeypatch, 2, lambda: folder.rename(away))
-    summary = billow.run(config, "learners.checkpoint_every=3", out=folder, inline=True).summary
+    summary = billow.run(
+        wave_config, "learners.checkpoint_every=3", out=folder, inline=True
+    ).summary
     assert asked[:3] == [False] * 3  # nothing has created another folder meanwhile
     assert summary["checkpoint"]["step"] == 12
     state = read_checkpoint(list_checkpoints(folder)[0])[0]
-    assert digest_of_weights(state) == clean["weights_digest"]
+    assert digest_of_weights(state) == undisturbed["weights_digest"]
 
 
 def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
-    config, tmp_path, monkeypatch
+    wave_config, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(storage, "PATIENCE_S", 0.0)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -69,7 +60,7 @@ def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
     endless = "limits.max_steps=null", "limits.steps_after_end=1000000"
     with pytest.raises(RunFailed, match="has not been able to write a checkpoint"):
         billow.run(
-            config, *endless, "learners.checkpoint_every=3", out=tmp_path / "run", inline=True
+            wave_config, *endless, "learners.checkpoint_every=3", out=tmp_path / "run", inline=True
         )
     (saved,) = tmp_path.glob("billow-weights-*/step-*")
     assert (
@@ -79,7 +70,7 @@ def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
 
 
 def test_a_second_ctrl_c_saves_the_weights_and_the_run_resumes(
-    config, clean, tmp_path, monkeypatch
+    wave_config, undisturbed, tmp_path, monkeypatch
 ):
     def press_twice():
         signal.raise_signal(signal.SIGINT)
@@ -88,10 +79,10 @@ def test_a_second_ctrl_c_saves_the_weights_and_the_run_resumes(
     monkeypatch.setattr(signals, "REPEAT_S", -1.0)
     before_step(monkeypatch, 5, press_twice)
     with pytest.raises(KeyboardInterrupt):
-        billow.run(config, out=tmp_path / "run", inline=True)
+        billow.run(wave_config, out=tmp_path / "run", inline=True)
     assert [path.name for path in list_checkpoints(tmp_path / "run")] == ["step-000005"]
     resumed = billow.resume(tmp_path / "run", inline=True).summary
-    assert resumed["weights_digest"] == clean["weights_digest"]
+    assert resumed["weights_digest"] == undisturbed["weights_digest"]
 
 
 def waves():
@@ -102,8 +93,8 @@ def waves():
         yield {"u": np.sin(np.arange(32) / 5 + step / 10)}
 
 
-def test_ctrl_c_interrupts_an_inline_solver_and_the_run_resumes(config, tmp_path, monkeypatch):
-    config = config | {"source": {"producer": {"use": f"{__name__}:waves"}}, "limits": {}}
+def test_ctrl_c_interrupts_an_inline_solver_and_the_run_resumes(wave_config, tmp_path, monkeypatch):
+    config = wave_config | {"source": {"producer": {"use": f"{__name__}:waves"}}, "limits": {}}
     whole = billow.run(config, out=tmp_path / "whole", inline=True).summary
     monkeypatch.setenv("LONG_STEP", "1")
     with suppress(KeyboardInterrupt):

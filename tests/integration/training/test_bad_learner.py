@@ -15,23 +15,12 @@ from learners.peers.in_process import InProcessTransport
 from learners.peers.transport import ExchangeFailed
 from learners.peers.worker import Worker
 from tests.support import gpu
-from tests.support.bad_hardware import waves_config
 from workflow.state.journal import read_journal
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
 
 FIVE = "learners.count=5"
 MEDIAN, VOTES = "reducer.rule=median", "reducer.redundancy=3"
-
-
-@pytest.fixture(scope="module")
-def config(tmp_path_factory):
-    return waves_config(tmp_path_factory.mktemp("waves"))
-
-
-@pytest.fixture(scope="module")
-def clean(config, tmp_path_factory):
-    return billow.run(config, out=tmp_path_factory.mktemp("clean") / "run", inline=True).summary
 
 
 def events(folder, name):
@@ -74,46 +63,48 @@ def garbled(sender, receiver, tensors):
 @pytest.mark.parametrize("rule", [(), (MEDIAN,), (VOTES,)], ids=["mean", "median", "votes"])
 @pytest.mark.parametrize("fault", ["_backward", "step", no_route, garbled])
 def test_a_fault_that_returns_excludes_only_its_learner(
-    config, clean, tmp_path, monkeypatch, rule, fault
+    wave_config, undisturbed, tmp_path, monkeypatch, rule, fault
 ):
     (break_learner_3 if isinstance(fault, str) else break_links)(monkeypatch, fault)
-    summary = billow.run(config, FIVE, *rule, out=tmp_path / "run", inline=True).summary
+    summary = billow.run(wave_config, FIVE, *rule, out=tmp_path / "run", inline=True).summary
     assert (summary["training_steps"], summary["updates_skipped"]) == (12, 0)
     assert set(summary["suspects"]) == {"learner-3"}
     assert [e["learner"] for e in events(tmp_path / "run", "learner/excluded")] == ["learner-3"]
     if MEDIAN not in rule:
-        assert summary["weights_digest"] == clean["weights_digest"]
+        assert summary["weights_digest"] == undisturbed["weights_digest"]
 
 
-def test_one_broken_link_blames_nobody(config, clean, tmp_path, monkeypatch):
+def test_one_broken_link_blames_nobody(wave_config, undisturbed, tmp_path, monkeypatch):
     def between_1_and_2(sender, receiver, tensors):
         return no_route(3 if {sender, receiver} == {1, 2} else 0, receiver, tensors)
 
     break_links(monkeypatch, between_1_and_2)
-    summary = billow.run(config, FIVE, out=tmp_path / "run", inline=True).summary
+    summary = billow.run(wave_config, FIVE, out=tmp_path / "run", inline=True).summary
     (aside,) = events(tmp_path / "run", "learner/aside")
     assert aside["learner"] in ("learner-1", "learner-2")
     assert (summary["suspects"], summary["restarts"]) == ({}, 0)
-    assert summary["weights_digest"] == clean["weights_digest"]
+    assert summary["weights_digest"] == undisturbed["weights_digest"]
 
 
-def test_a_rule_that_needs_all_learners_tolerates_one_fault_less(config, tmp_path, monkeypatch):
+def test_a_rule_that_needs_all_learners_tolerates_one_fault_less(
+    wave_config, tmp_path, monkeypatch
+):
     break_learner_3(monkeypatch, "_backward")
     rule = "reducer.rule={use: 'learners.reducers:TrimmedMean', trim: 2}"
-    summary = billow.run(config, FIVE, rule, out=tmp_path / "run", inline=True).summary
+    summary = billow.run(wave_config, FIVE, rule, out=tmp_path / "run", inline=True).summary
     assert (summary["training_steps"], summary["learners_alive"]) == (12, 4)
     assert summary["updates_skipped"] == 0
 
 
-def test_an_equivocator_is_excluded_after_more_disputes_than_faults(config, tmp_path):
+def test_an_equivocator_is_excluded_after_more_disputes_than_faults(wave_config, tmp_path):
     attack = "{use: 'learners.attacks:Equivocate', attack: {use: 'learners.attacks:SignFlip'}}"
     settings = FIVE, VOTES, f"learners.attacks={{3: {attack}}}"
-    summary = billow.run(config, *settings, out=tmp_path / "run", inline=True).summary
+    summary = billow.run(wave_config, *settings, out=tmp_path / "run", inline=True).summary
     assert set(summary["suspects"]) == {"learner-3"}
     assert summary["suspects"]["learner-3"].count("learner-") == 3  # two faults are tolerated
 
 
-def test_a_learner_cannot_tell_whether_it_is_audited(config, tmp_path, monkeypatch):
+def test_a_learner_cannot_tell_whether_it_is_audited(wave_config, tmp_path, monkeypatch):
     train, seen = Worker.train, []
 
     def spy(self, block, *arguments):
@@ -126,7 +117,7 @@ def test_a_learner_cannot_tell_whether_it_is_audited(config, tmp_path, monkeypat
     copies = []
     for name in ("first", "second"):
         seen.append([])
-        billow.run(config, FIVE, half, "seed=1", out=tmp_path / name, inline=True)
+        billow.run(wave_config, FIVE, half, "seed=1", out=tmp_path / name, inline=True)
         deals = events(tmp_path / name, "vote/deal")
         assert all(audit(deal, seed=1, placement=Redrawn()) for deal in deals)
         copies.append([deal["copies"] for deal in deals])
@@ -137,7 +128,7 @@ def test_a_learner_cannot_tell_whether_it_is_audited(config, tmp_path, monkeypat
 
 
 @pytest.mark.slow
-def test_a_learner_that_sets_the_pace_is_named(config, tmp_path, monkeypatch):
+def test_a_learner_that_sets_the_pace_is_named(wave_config, tmp_path, monkeypatch):
     backward = TorchLearner._backward
 
     def slow(self, *arguments):
@@ -145,7 +136,7 @@ def test_a_learner_that_sets_the_pace_is_named(config, tmp_path, monkeypatch):
         return backward(self, *arguments)
 
     monkeypatch.setattr(TorchLearner, "_backward", slow)
-    summary = billow.run(config, FIVE, out=tmp_path / "run", inline=True).summary
+    summary = billow.run(wave_config, FIVE, out=tmp_path / "run", inline=True).summary
     assert [*summary["suspects"]] == ["learner-3"]
     assert "sets the pace" in summary["suspects"]["learner-3"]
     assert summary["restarts"] == 0
@@ -153,18 +144,18 @@ def test_a_learner_that_sets_the_pace_is_named(config, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_on_ray_a_gpu_error_costs_one_restart_and_no_bit(config, clean, tmp_path):
+def test_on_ray_a_gpu_error_costs_one_restart_and_no_bit(wave_config, undisturbed, tmp_path):
     mark = f"learners.model.network.mark={tmp_path / 'mark'}"
-    summary = billow.run(config, "learners.count=2", mark, out=tmp_path / "run").summary
+    summary = billow.run(wave_config, "learners.count=2", mark, out=tmp_path / "run").summary
     assert (summary["restarts"], len(summary["suspects"])) == (1, 1)
-    assert summary["weights_digest"] == clean["weights_digest"]
+    assert summary["weights_digest"] == undisturbed["weights_digest"]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_replacement_is_kept_off_a_bad_gpu(config, tmp_path):
+def test_a_replacement_is_kept_off_a_bad_gpu(wave_config, tmp_path):
     """Ray counts four GPUs, and the learners compute on a stand-in."""
-    (tmp_path / "run.yaml").write_text(json.dumps(config))
+    (tmp_path / "run.yaml").write_text(json.dumps(wave_config))
     environment = gpu.with_stand_in(os.environ) | gpu.nvml(tmp_path)
     longer = "limits.max_steps=null", "limits.steps_after_end=1000000", "learners.count=4"
     folder = tmp_path / "run"

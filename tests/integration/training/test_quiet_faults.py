@@ -9,7 +9,6 @@ import torch
 import billow
 from learners.learner import TorchLearner
 from learners.peers import worker
-from tests.support.bad_hardware import waves_config
 from tests.support.blocks import use_long_blocks
 from workflow.digests import digest_of_weights
 from workflow.errors import RunFailed
@@ -22,18 +21,15 @@ OFTEN = "learners.checkpoint_every=3", "learners.keep_checkpoints=9"
 
 
 @pytest.fixture(scope="module")
-def config(tmp_path_factory):
-    return waves_config(tmp_path_factory.mktemp("waves"))
-
-
-@pytest.fixture(scope="module")
-def clean(config, tmp_path_factory):
-    return billow.run(config, *OFTEN, out=tmp_path_factory.mktemp("clean") / "run", inline=True)
+def clean(wave_config, tmp_path_factory):
+    return billow.run(
+        wave_config, *OFTEN, out=tmp_path_factory.mktemp("clean") / "run", inline=True
+    )
 
 
 @pytest.fixture
-def run(config, tmp_path):
-    return lambda *settings: billow.run(config, *settings, out=tmp_path / "run", inline=True)
+def run(wave_config, tmp_path):
+    return lambda *settings: billow.run(wave_config, *settings, out=tmp_path / "run", inline=True)
 
 
 def events(result, name):
@@ -116,10 +112,10 @@ def test_a_quiet_fault_names_its_learner_and_changes_no_checkpoint(
 @pytest.mark.parametrize("fault", [enlarge, spoil])
 @pytest.mark.parametrize("settings", [("replay.micro_batches=1",), ()], ids=["alone", "large"])
 def test_a_gradient_is_checked_without_peers_and_in_the_direct_all_reduce(
-    run, config, tmp_path, monkeypatch, fault, settings
+    run, wave_config, tmp_path, monkeypatch, fault, settings
 ):
     monkeypatch.setattr(worker, "MAX_VALUES", 0)
-    expected = billow.run(config, *settings, out=tmp_path / "clean", inline=True).summary
+    expected = billow.run(wave_config, *settings, out=tmp_path / "clean", inline=True).summary
     inject(monkeypatch, fault, on_learner_0(lasting=False))
     summary = run(*settings).summary
     assert [*summary["suspects"]] == ["learner-0"]
@@ -133,10 +129,12 @@ def test_a_change_that_the_checksum_misses_reaches_no_checkpoint(run, monkeypatc
 
 
 @pytest.mark.parametrize("fault", [enlarge, spoil])
-def test_a_fault_that_follows_the_data_blames_nobody(run, config, tmp_path, monkeypatch, fault):
+def test_a_fault_that_follows_the_data_blames_nobody(
+    run, wave_config, tmp_path, monkeypatch, fault
+):
     inject(monkeypatch, fault, lambda _, batch: (batch.step, batch.part) == (4, 1))
     result = run("learners.count=3")
-    alone = billow.run(config, "learners.count=1", out=tmp_path / "alone", inline=True).summary
+    alone = billow.run(wave_config, "learners.count=1", out=tmp_path / "alone", inline=True).summary
     assert (result.summary["suspects"], result.summary["restarts"]) == ({}, 0)
     assert [(e["step"], e["part"]) for e in events(result, "reduce/rechecked")] == [(4, 1)]
     assert result.summary["weights_digest"] == alone["weights_digest"]
@@ -180,13 +178,13 @@ def test_weights_that_change_just_before_a_checkpoint_are_not_saved(run, clean, 
 
 
 def test_an_overflow_in_the_optimizer_costs_no_checkpoint_and_no_resume(
-    run, config, tmp_path, monkeypatch
+    run, wave_config, tmp_path, monkeypatch
 ):
     def overflow_bias(learner, terms, flat):
         flat[3] *= 2.0**96
 
     inject(monkeypatch, overflow_bias, lambda _, batch: (batch.step, batch.part) == (2, 0))
-    whole = billow.run(config, out=tmp_path / "whole", inline=True).summary
+    whole = billow.run(wave_config, out=tmp_path / "whole", inline=True).summary
     first = run("limits.max_steps=6")
     state = read_checkpoint(list_checkpoints(first.folder)[0])[0]
     assert np.isinf(state["optimizer/bias/exp_avg_sq"]).all()
@@ -197,10 +195,10 @@ def test_an_overflow_in_the_optimizer_costs_no_checkpoint_and_no_resume(
 
 @pytest.mark.parametrize("deterministic", [False, True])
 def test_a_lost_gpu_costs_its_share_and_no_sample(
-    run, config, tmp_path, monkeypatch, deterministic
+    run, wave_config, tmp_path, monkeypatch, deterministic
 ):
     longer = "learners.count=5", "limits.max_steps=null", "replay.batches_per_sample=10"
-    whole = billow.run(config, *longer, out=tmp_path / "whole", inline=True).summary
+    whole = billow.run(wave_config, *longer, out=tmp_path / "whole", inline=True).summary
     monkeypatch.setattr(
         Connector, "on_gpus", property(lambda _: True, lambda *_: None), raising=False
     )
@@ -246,14 +244,16 @@ def corrupt_once(optimizer):
 
 
 @pytest.mark.parametrize("fault", [raise_once, corrupt_once])
-def test_a_stage_with_a_passing_fault_repeats_its_block(run, config, tmp_path, monkeypatch, fault):
+def test_a_stage_with_a_passing_fault_repeats_its_block(
+    run, wave_config, tmp_path, monkeypatch, fault
+):
     settings = (
         f"learners.model.network.use={__name__}:Staged",
         f"learners.optimizer.use={__name__}:Flaky",
         "learners.stages={count: 2}",
         "limits.max_steps=6",
     )
-    expected = billow.run(config, *settings, out=tmp_path / "clean", inline=True).summary
+    expected = billow.run(wave_config, *settings, out=tmp_path / "clean", inline=True).summary
     monkeypatch.setattr(Flaky, "faults", [fault])
     summary = run(*settings).summary
     assert summary["restarts"]
