@@ -99,10 +99,21 @@ class Impostor(Odd):
 
 
 class Perjurer(Impostor):
-    """And says that these are the ones that all should have."""
+    """And, from a moment that a test chooses until its next vote, says that all should have them.
+
+    A learner that said so after a step would be replaced at once.
+    """
+
+    lying: ClassVar[bool] = False
 
     def digest(self) -> str:
-        return digest_of_weights(self.state()) if self._number == 0 else self._learner.digest()
+        if self._number == 0 and self.lying:
+            return digest_of_weights(self.state())
+        return self._learner.digest()
+
+    def vote(self, batch: Batch) -> tuple[Mapping[str, Any], Gradient]:
+        Perjurer.lying = False
+        return self._learner.vote(batch)
 
 
 class Absent(Odd):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.faulty_learners import Perjurer
 from workflow.errors import NodeLost
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 
@@ -30,6 +31,7 @@ def test_what_the_dead_had_said_counts_where_only_a_liar_and_one_other_are_left(
 
     def lose(run):
         if run.training.steps == 5 and run.training.between_steps() and not lost:
+            Perjurer.lying = True
             lost.append(run.learners.members["learner-2"].node)
             run.learners.lose(lost[0], NodeLost("killed by a test"))
 
