@@ -80,6 +80,9 @@ class ChannelNormaliser(RunningNormaliser):
                 merged[key] = old[key]
         return merged
 
+    def _has_built_in_merge(self) -> bool:
+        return type(self).merge is ChannelNormaliser.merge
+
     def for_scores(self) -> Self:
         """Return one without input frames, whose target is treated as they make this one's."""
         uncentred = self.uncentred

@@ -193,6 +193,22 @@ class RunningNormaliser:
             merged.update(_merged(name, *both) if len(both) == 2 else _only(name, both[0]))
         return merged
 
+    def merge_stacked(self, old: Moments, stacked: Moments) -> dict[str, Array] | None:
+        """See `workflow.transform_abilities.MergesStacked`."""
+        before = int(old.get(SAMPLES, 0))
+        added = stacked[SAMPLES].sum()
+        freezes_meanwhile = before < (self.freeze_after or 0) < before + added
+        if freezes_meanwhile or not self._has_built_in_merge():
+            return None
+        new = {path: np.asarray(values.max(axis=0)) for path, values in stacked.items()}  # flags
+        new[SAMPLES] = np.asarray(added)
+        for name in _names(stacked):
+            new |= _pooled(name, stacked)
+        return self.merge(old, new)
+
+    def _has_built_in_merge(self) -> bool:
+        return type(self).merge is RunningNormaliser.merge
+
     def normalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         mean, std = self.scale(name, stacked, moments)
         # Use float64 to keep precision when the mean is much larger than the std. Work on flat
@@ -306,6 +322,19 @@ def _merged(name: str, old: Moments, new: Moments) -> dict[str, Array]:
         f"{name}/count": np.asarray(old[f"{name}/count"] + new[f"{name}/count"]),
         f"{name}/mean": old[f"{name}/mean"] + delta * (b / (a + b)),
         f"{name}/m2": old[f"{name}/m2"] + new[f"{name}/m2"] + np.square(delta) * (a * b / (a + b)),
+    }
+
+
+def _pooled(name: str, stacked: Moments) -> dict[str, Array]:
+    """Combine one array's moments of many samples, which are stacked on the first axis."""
+    counts, means, m2s = (stacked[f"{name}/{part}"] for part in ("count", "mean", "m2"))
+    weights = counts.astype(np.float64)[:, None]
+    # Relative to the first mean, a constant column stays exactly constant.
+    mean = means[0] + (weights * (means - means[0])).sum(axis=0) / weights.sum()
+    return {
+        f"{name}/count": np.asarray(counts.sum()),
+        f"{name}/mean": mean,
+        f"{name}/m2": (m2s + weights * np.square(means - mean)).sum(axis=0),
     }
 
 

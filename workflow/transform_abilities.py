@@ -237,6 +237,13 @@ class HasScale(Normaliser, Protocol):
         """Return the mean and std that normalise an array, shaped to broadcast against it."""
 
 
+class MergesStacked(Normaliser, Protocol):
+    def merge_stacked(
+        self, old: Mapping[str, Array], stacked: Mapping[str, Array]
+    ) -> Mapping[str, Array] | None:
+        """Merge the moments of many samples, stacked on a first axis. None means one by one."""
+
+
 class MeasuresScores(Normaliser, Protocol):
     def for_scores(self) -> HasScale:
         """Return a normaliser that measures one array of validation samples in the same way."""

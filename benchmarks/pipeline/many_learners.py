@@ -1,142 +1,65 @@
-"""CPU time of the driver per training step, with hundreds of simulated learners.
+"""What a training step costs the driver and a node, with hundreds of simulated learners.
 
-The driver, its Ray calls and the replay shards are real, but all shards share one process, and so
-do all learners. These compute nothing: they wait 100 ms per step, and report what the ranks of the
-collective mean do. The time is that of all the driver's threads, with validations and a checkpoint.
+Each node has one reader and several learners; see `simulated_nodes`. An output has small boxes, and
+calls for four steps. The times are those of all threads of a process, over the steps from one
+checkpoint to the next, with their validations.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-import ray
+import psutil
 
 import billow
 from benchmarks.common.rows import row, show
-from learners.peers.collective import MEASURE_EVERY, REPORTERS
-from learners.peers.worker import Worker
-from workflow.averaging.blocks import Block, BlockReport, StepReport
-from workflow.averaging.schemes import GroupSpec
+from benchmarks.pipeline.simulated_nodes import SimulatedNodes
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
-from workflow.runtime import ray_executor
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
+from workflow.runtime.executor import Executor
+from workflow.types import Array
 
-STEP_S, BATCH = 0.1, 8
+BATCH = 8
 ROUND = 200  # steps from the end of one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
-
-
-class SimulatedLearner:
-    """Answers for one rank. All other calls go to a real learner, which the ranks share."""
-
-    def __init__(self, real: Worker) -> None:
-        self._real = real
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._real, name)
-
-    def listen(self, group: GroupSpec, shape: object) -> str:
-        self._rank, self._size = group.rank, group.size
-        return ""
-
-    def connect(self, endpoints: object, *schedule: object) -> None:
-        """Do nothing: no gradient is exchanged."""
-
-    def train(self, block: Block, batches: Sequence[Any], *carried: object) -> BlockReport:
-        reports_all = not self._rank % math.ceil(self._size / REPORTERS)
-        steps = []
-        for i, (step, inputs) in enumerate(block.steps.items(), 1):
-            name, metrics = inputs[self._rank].name, dict[str, Any](norm=1.0)
-            if not step % MEASURE_EVERY:
-                metrics |= {key: {name: 0.5} for key in ("norms", "cosines", "agreement")}
-            report = StepReport(
-                losses={name: ({"total": 1 / (1 + step)}, STEP_S)},
-                totals=[1 / (1 + step)] * len(inputs) if reports_all else (),
-                metrics=metrics,
-                lr=0.01,
-                ended_s=i * STEP_S,
-            )
-            steps.append(report)
-        if not self._rank and min(block.steps) >= ROUND:
-            time.sleep(len(steps) * STEP_S)
-        seconds, weights = len(steps) * STEP_S, self._real.digest() if block.hashed else ""
-        return BlockReport(steps=steps, weights=weights, total_s=seconds, working_s=seconds)
-
-
-class Host:
-    """One process for all actors of a kind."""
-
-    def __init__(self) -> None:
-        self._actors: dict[str, Any] = {}
-        self._learner: Any = None
-
-    def start(self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
-        if name.startswith("learner"):
-            self._learner = self._learner or factory(**arguments)
-            factory, arguments = SimulatedLearner, {"real": self._learner}
-        self._actors[name] = ray_executor._Actor(factory, arguments)
-        return self.about(name)
-
-    def about(self, name: str) -> Any:
-        return self._actors[name].about()
-
-    def invoke(self, name: str, *arguments: Any) -> Any:
-        return self._actors[name].invoke(*arguments)
+PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
+WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
 
 @dataclass(frozen=True)
-class Method:
-    """A method of a `Host`, as seen through one of its actors."""
+class Case:
+    """The size of a cluster. `learners` and `boxes` are those of one node."""
 
-    method: Any
-    name: str
+    nodes: int
+    learners: int = 8
+    boxes: int = 8
+    windows: bool = False
 
-    def options(self, **options: Any) -> Method:
-        return Method(self.method.options(**options), self.name)
-
-    def remote(self, *arguments: Any) -> Any:
-        return self.method.remote(self.name, *arguments)
+    def __str__(self) -> str:
+        size = f"{self.nodes} nodes of {self.learners} learners and {self.boxes} boxes"
+        return f"{size}, time windows" if self.windows else size
 
 
-class SharedHosts(ray_executor.RayExecutor):
-    """Puts learners and shards into one `Host` each, and counts the calls to them."""
+CASES = (
+    Case(8),
+    Case(50),
+    Case(8, learners=16, boxes=16),
+    Case(8, boxes=16),
+    Case(8, windows=True),
+)
 
-    def __init__(self) -> None:
-        super().__init__(address=None, object_store_mb=1024, cpus={}, gpus={})
-        remote: Any = ray.remote(num_cpus=0)(Host)
-        self._hosts = {kind: remote.remote() for kind in ("learner", "shard")}
-        self.calls = Counter[str]()
 
-    def start(
-        self,
-        name: str,
-        kind: str,
-        factory: Callable[..., Any],
-        arguments: Mapping[str, Any],
-        **options: Any,
-    ) -> tuple[ActorHandle, ActorFuture]:
-        if (host := self._hosts.get(kind)) is None:
-            return super().start(name, kind, factory, arguments, **options)
-        engine = SimpleNamespace(invoke=Method(host.invoke, name), about=Method(host.about, name))
-        node = ActorHandle(name=name, kind=kind, engine=engine)
-        receipt = host.start.remote(name, factory, dict(arguments))
-        return node, ActorFuture(node=node, method="start", reference=receipt, payloads=())
-
-    def call(self, node: ActorHandle, method: str, *arguments: Any, **options: Any) -> ActorFuture:
-        self.calls[node.kind] += 1
-        return super().call(node, method, *arguments, **options)
+def sample(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Make a sample of one box."""
+    return {"input": arrays["u"][None], "target": arrays["u"][None] + 1}
 
 
 class Measured(BaseException):
@@ -144,73 +67,89 @@ class Measured(BaseException):
 
 
 class MeasuredRun(Run):
+    nodes: int
+
     def _make_executor(self) -> Executor:
-        self.hosts = SharedHosts()
-        return self.hosts
+        self.cluster = SimulatedNodes(self.nodes)
+        return self.cluster
 
 
-def config(contact: Path, learners: int, steps_after_end: int) -> dict[str, Any]:
+def config(contact: Path, case: Case) -> dict[str, Any]:
     network = {"use": "torch.nn:Conv2d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
     return {
-        "source": {"contact": str(contact), "tiles": {"y": learners}},
+        "source": {"contact": str(contact), "tiles": {"y": case.nodes * case.boxes}},
         "transforms": {
-            "count": 1,
-            "chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}],
+            "count": case.nodes,
+            "timeout_s": 600,
+            "plasma_preview": False,
+            "chain": [WINDOWS if case.windows else PER_BOX],
         },
-        "replay": {"batch_size": BATCH, "batches_per_sample": STEPS_PER_OUTPUT},
+        "replay": {
+            "batch_size": BATCH,
+            "batches_per_sample": STEPS_PER_OUTPUT * case.learners / case.boxes,
+        },
         "learners": {
-            "count": learners,
+            "count": case.nodes * case.learners,
             "timeout_s": 600,
             "model": {"use": "learners.supervised:Supervised", "network": network},
             "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.01},
         },
         "reducer": {"timeout_s": 600},
         "cluster": {"scheme": "gloo_collective"},
-        "limits": {"steps_after_end": steps_after_end},
         "diagnosis": {"enabled": False},
     }
 
 
-def measure(learners: int, *, ingest: bool, rounds: int) -> tuple[float, float]:
-    """Return the driver's CPU milliseconds, and its calls to learners and shards, per step.
+def totals(run: MeasuredRun) -> dict[str, float]:
+    """Return the CPU milliseconds by process, and the driver's calls and objects, so far."""
+    times = {kind: psutil.Process(pid).cpu_times() for kind, pid in run.cluster.first_node.items()}
+    actors = {kind: 1e3 * (cpu.user + cpu.system) for kind, cpu in times.items()}
+    return {"driver": 1e3 * time.process_time(), **actors, **run.cluster.counts}
 
-    Both are medians over consecutive rounds of one run.
-    """
+
+def measure(case: Case, *, rounds: int) -> dict[str, float]:
+    """Return the `totals` per step, as medians over consecutive rounds of one run."""
     last = (1 + rounds) * ROUND
-    marks: dict[int, tuple[float, int]] = {}  # by the step of a checkpoint
+    marks: dict[int, dict[str, float]] = {}  # by the step of a checkpoint
 
     def mark() -> None:
         saved = run.checkpointer.saved_step if run.checkpointer else 0
         if saved >= ROUND and saved not in marks:
-            marks[saved] = (time.process_time(), run.hosts.calls.total())
+            marks[saved] = totals(run)
         if saved >= last:
             raise Measured
 
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        field = np.random.default_rng(0).standard_normal((4 * learners, 4), np.float32)
+        rng = np.random.default_rng(0)
         with billow.Writer(folder / "data.bp5") as writer:
-            for i in range(last // 2 if ingest else 24):
-                writer.write(i, {"u": field})
-        settings = config(folder / "data.bp5", learners, 0 if ingest else 2 * last)
-        (folder / "c.yaml").write_text(json.dumps(settings))
+            for i in range(last // 2):
+                shape = (4 * case.nodes * case.boxes, 4)
+                writer.write(i, {"u": rng.standard_normal(shape, np.float32)})
+        (folder / "c.yaml").write_text(json.dumps(config(folder / "data.bp5", case)))
         plan, place = load_plan(folder / "c.yaml"), make_run_folder(folder / "run", "")
         run = MeasuredRun(plan, place, inline=False, on_turn=mark)
+        run.nodes = case.nodes
         try:
             reason = run.go()["reason"]
         except Measured:
-            per_step = np.diff([*marks.values()], axis=0) / np.diff([*marks])[:, None]
-            cpu_s, calls = np.median(per_step, axis=0).tolist()
-            return 1e3 * cpu_s, calls
+            steps = np.diff([*marks])
+            growth = {key: np.diff([one[key] for one in marks.values()]) for key in marks[last]}
+            return {key: float(np.median(values / steps)) for key, values in growth.items()}
     raise RuntimeError(f"The run ended after {run.training.steps} steps: {reason}")
 
 
 def run(quick: bool = False) -> list[dict[str, Any]]:
-    """Return the driver's CPU time and calls per step."""
+    """Return the costs per step of each case."""
     rows = []
-    for learners, ingest in [(8, False)] if quick else [(64, False), (512, False), (64, True)]:
-        cpu_ms, calls = measure(learners, ingest=ingest, rounds=1 if quick else 3)
-        name = f"{learners} learners, {'with' if ingest else 'without'} ingest"
-        rows += [row(name, "ms", cpu_ms), row(f"{name}: calls", "", calls)]
-    show("Driver CPU time per step", rows, 2)
+    for case in [Case(2)] if quick else CASES:
+        costs = measure(case, rounds=1 if quick else 3)
+        busiest = max(("transform", "shard", "relay"), key=costs.__getitem__)
+        rows += [
+            row(f"{case}: driver", "ms", costs["driver"]),
+            row(f"{case}: its calls", "", costs["calls"]),
+            row(f"{case}: its objects", "", costs["objects"]),
+            row(f"{case}: busiest process of a node ({busiest})", "ms", costs[busiest]),
+        ]
+    show("Cost per step", rows, 2)
     return rows

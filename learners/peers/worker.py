@@ -44,7 +44,7 @@ from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
 from workflow import plugins
-from workflow.averaging import schemes
+from workflow.averaging import schemes, step_table
 from workflow.averaging.blocks import (
     Block,
     BlockReport,
@@ -462,8 +462,9 @@ class Worker:
         readable = fault is None or not fault.spoils_state()
         hashed = self._learner is not None and block.hashed and readable
         weights = self.wrapped.digest() if hashed else ""
+        is_large = transport.group.collective and transport.group.size > step_table.MANY_RANKS
         result = BlockReport(
-            steps=reports,
+            steps=step_table.tabulate(reports) if is_large else reports,
             fault=fault,
             objection=objection,
             weights=weights,

@@ -65,13 +65,15 @@ class SimulatedCluster:
         latency_s: Typical delay of a message.
         batch_bytes: The size that replay shards report for a micro-batch.
         limit_s: Raise `Stuck` after this much virtual time.
+        nodes: Among which the replay shards are divided; with 0, each has its own.
     """
 
     object_store_bytes = 2**29
 
-    def __init__(self, rng, *, step_s, latency_s, batch_bytes, limit_s):
+    def __init__(self, rng, *, step_s, latency_s, batch_bytes, limit_s, nodes=0):
         self.rng, self.step_s, self._latency_s = rng, step_s, latency_s
         self._batch_bytes, self._limit_s = batch_bytes, limit_s
+        self._nodes = nodes
         self.now = 1.0
         self.actors = {}  # the newest of each name
         self.injector, self._moved = None, set()  # see `defects`; actors on spare hardware
@@ -179,9 +181,9 @@ class SimulatedCluster:
             returned = self._poll(node, method, given, wait_s)
             if method == "state":  # as Ray serialises it
                 returned = copy.deepcopy(returned)
-            for result in returned[0] if method == "serve" else ():
-                for manifest in result if isinstance(result, list) else ():
-                    manifest.size_bytes = self._batch_bytes
+            for draws in returned[0].draws.values() if method == "serve" else ():
+                for draw in draws:
+                    draw.size_bytes = self._batch_bytes
             return returned if payloads else (returned,)
 
         return self._submit(node, method, work, payloads)
@@ -224,6 +226,10 @@ class SimulatedCluster:
 
     def keep(self, value):
         return Reference(value, ready_at=0.0)
+
+    def group_shards(self, count):
+        nodes = min(count, self._nodes or count)
+        return [[*range(first, count, nodes)] for first in range(nodes)]
 
     def shortage(self):
         return ""

@@ -30,6 +30,7 @@ from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.driver.source import sources
+from workflow.runtime.executor import actor_index
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal
 from workflow.training.planners import data_parallel
@@ -160,6 +161,7 @@ class Schedule:
     latency_s: float
     batch_bytes: int
     defect: defects.Defect | None = None
+    nodes: int = 0  # see `SimulatedCluster`
 
 
 def is_robust(option):
@@ -253,6 +255,7 @@ def draw_schedule(seed, rng, option, fewest=1):
         latency_s=rng.choice([1e-4, 2e-3]),
         batch_bytes=rng.choice([2**10, 2**10, 2**22, 2**25]),
         defect=draw_defect(rng, option, learners),
+        nodes=seed % 3,
     )
     if option in ("mean", "own learner") and rng.random() < 0.5:
         return replace(schedule, settings=(*settings, COLLECTIVE))
@@ -268,14 +271,18 @@ def execute(schedule, place):
         latency_s=schedule.latency_s,
         batch_bytes=schedule.batch_bytes,
         limit_s=900.0,
+        nodes=schedule.nodes,
     )
     planned, defect = [*schedule.faults], schedule.defect
 
     def inject(fault):
+        name = fault.actor
+        if name.startswith("shard"):
+            name = run.feed.shards[actor_index(name)].name
         if fault.frozen_s is None:
-            cluster.crash(cluster.actors[fault.actor])
+            cluster.crash(cluster.actors[name])
         else:
-            cluster.freeze(fault.actor, fault.frozen_s)
+            cluster.freeze(name, fault.frozen_s)
 
     def on_turn():
         for fault in [fault for fault in planned if run.training.steps >= fault.step]:

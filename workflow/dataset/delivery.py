@@ -11,6 +11,7 @@ from workflow.dataset.exchange import BatchExchange
 from workflow.errors import PayloadLost
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ItemFetcher
 from workflow.training.counters import StepCounters
 from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.types import Batch
@@ -92,7 +93,7 @@ class BatchDelivery(StepCounters):
             return self._gathered
         self._references = references
         try:
-            fetched = map(self._driver.executor.fetch, references)
+            fetched = map(ItemFetcher(self._driver.executor), references)
             self._gathered = [b.gather() if isinstance(b, BatchRecipe) else b for b in fetched]
         except PayloadLost:
             self._gathered = []

@@ -26,6 +26,7 @@ from workflow.driver.checkpoints.snapshot import (
 from workflow.driver.context import DataContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError
+from workflow.runtime.executor import ItemFetcher
 from workflow.state.checkpoint import FOLDER, ResumeState, list_checkpoints, write_checkpoint
 from workflow.types import Array
 
@@ -140,7 +141,7 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
         run = self._data
         token = secrets.token_hex(8)
         try:
-            arrays = snapshot.arrays(run.executor.fetch) | _own_arrays(snapshot)
+            arrays = snapshot.arrays(ItemFetcher(run.executor)) | _own_arrays(snapshot)
             plain = {**snapshot.plain, "served": snapshot.served, "order": [*arrays]}
             path = write_checkpoint(
                 run.folder / FOLDER,

@@ -35,6 +35,7 @@ from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.ingest import chain as chains
+from workflow.ingest.partition import ShardGroups
 from workflow.ingest.trained_chain import may_augment
 from workflow.model_abilities import ModelAttributes
 from workflow.monitor.memory import MemorySampler
@@ -279,7 +280,8 @@ class BaseRun(ABC):
         self.executor = executor
         self.dispatcher = Dispatcher(executor)
         self.restarts.machines_lost = executor.nodes_lost
-        actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder)
+        groups = ShardGroups(executor.group_shards(config.parts))
+        actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder, groups)
         driver = DriverContext(
             executor=executor,
             dispatcher=self.dispatcher,
@@ -300,6 +302,7 @@ class BaseRun(ABC):
             on_insert=self.validator.trained.add,
             capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
             checkpointed=partial(resume.newest_replay_state, executor, self.folder),
+            groups=groups,
         )
         self.feed.moments = plan.moments
         self._fix_validation_samples()
@@ -471,7 +474,7 @@ class BaseRun(ABC):
             )
 
     def _local_actors(self) -> list[ActorHandle]:
-        handles = [*self._training_actors(), *self.feed.shards]
+        handles = [*self._training_actors(), *self.feed.servers]
         handles += [r.node for r in self.ingest.readers.values()]
         handles += [p.node for p in self.ingest.stream_join.streams if p.node is not None]
         if (ordered := self.ingest.in_flight.ordered) is not None:

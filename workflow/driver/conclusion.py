@@ -178,6 +178,6 @@ class Conclusion:
                 for p in run.ingest.stream_join.streams
                 if p.node is not None and p.disconnected
             ),
-            *run.feed.shards,
+            *run.feed.servers,
             *run.training.reducers.nodes,
         ]

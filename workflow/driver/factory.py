@@ -20,6 +20,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest import packing
 from workflow.ingest.cursor import MakeReader
 from workflow.ingest.member_actor import MemberActor
+from workflow.ingest.partition import ShardGroups
 from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.ingest.stream_join import SecondaryStream
 from workflow.ingest.transform_actor import TransformActor
@@ -45,11 +46,21 @@ def stores_frames(plan: Plan) -> bool:
 
 
 class ActorFactory:
-    """Starts the actors of one run on its executor."""
+    """Starts the actors of one run on its executor.
+
+    Attributes:
+        groups: The replay shards of each server. By default, each has its own.
+    """
 
     def __init__(
-        self, executor: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
+        self,
+        executor: Executor,
+        plan: Plan,
+        make_reader: MakeReader,
+        folder: Path | None = None,
+        groups: ShardGroups | None = None,
     ) -> None:
+        self.groups = groups or ShardGroups.of(plan.config.parts)
         self._executor = executor
         self._plan = plan
         self._config = plan.config
@@ -71,7 +82,7 @@ class ActorFactory:
             "chain": self._plan.chain,
             "normaliser": self._plan.normaliser,
             "seed": self._config.seed,
-            "shards": self._config.parts,
+            "shards": self.groups,
             "tiles": self._config.source.tiles,
             "remote": not self.inline,
         }
@@ -111,9 +122,16 @@ class ActorFactory:
         return found
 
     def shard(self, name: str) -> tuple[ActorHandle, ActorFuture]:
+        """Start the server of the replay shard with this name."""
+        parts = self.groups.members[self.groups.group_of[actor_index(name)]]
+        arguments = {part: self._shard_arguments(part) for part in parts}
+        server = {"make": self._plan.shard, "arguments": arguments}
+        return self._executor.start(name, "shard", ShardServer, server)
+
+    def _shard_arguments(self, part: int) -> dict[str, Any]:
         replay = self._config.replay
         arguments = {
-            "part": actor_index(name),
+            "part": part,
             "seed": self._config.seed,
             "now": replay.recent,
             "reservoir": replay.reservoir,
@@ -123,7 +141,7 @@ class ActorFactory:
             "draw": self._plan.draw,
             "evict": self._plan.evict,
             "memory_bytes": None if replay.memory_mb is None else int(replay.memory_mb * 2**20),
-            "folder": None if self._folder is None else self._folder / "replay" / name,
+            "folder": None if self._folder is None else self._folder / "replay" / f"shard-{part}",
             "normaliser": self._plan.normaliser,
             "arrays": tuple(self._plan.model.needs()),
         }
@@ -133,8 +151,7 @@ class ActorFactory:
             arguments["ragged"] = True
         if self._plan.sampler is not None:
             arguments["sampler"] = self._plan.sampler
-        server = {"make": self._plan.shard, "arguments": arguments}
-        return self._executor.start(name, "shard", ShardServer, server)
+        return arguments
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {

@@ -15,6 +15,7 @@ from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.members import MemberIngest
 from workflow.ingest.ordered import OrderedStages
+from workflow.ingest.partition import ShardGroups
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.replay.pacing import make_pacing
 from workflow.transform_abilities import NormalisesByChannel, supports
@@ -52,13 +53,13 @@ def build_ingest(
         assignment=plan.assignment,
         live=source.live,
         silence_s=config.source.stream.idle_timeout_s,
-        shards=config.parts,
+        shards=actors.groups,
         held_out_every=0 if config.validation.data else config.validation.every,
         open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),
         foreign=config.source.contact is not None,
-        ordered=_ordered_stages(driver, plan, actors=count),
+        ordered=_ordered_stages(driver, plan, actors.groups, actors=count),
         stores_frames=stores_frames(plan),
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
@@ -80,7 +81,9 @@ def _count_actors(plan: Plan, source: Source, *, inline: bool) -> int:
     return plan.config.transforms.count
 
 
-def _ordered_stages(driver: DriverContext, plan: Plan, *, actors: int) -> OrderedStages | None:
+def _ordered_stages(
+    driver: DriverContext, plan: Plan, groups: ShardGroups, *, actors: int
+) -> OrderedStages | None:
     if chains.time_windows(plan.chain) is None:
         return None
     return OrderedStages(
@@ -88,7 +91,7 @@ def _ordered_stages(driver: DriverContext, plan: Plan, *, actors: int) -> Ordere
         plan.chain,
         plan.normaliser,
         seed=plan.config.seed,
-        shards=plan.config.parts,
+        groups=groups,
         actors=actors,
         timeout_s=plan.config.transforms.timeout_s,
         no_masks=_why_no_masks(plan),

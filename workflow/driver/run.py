@@ -30,6 +30,7 @@ from workflow.runtime.dispatcher import TURN_S, DriverContext
 from workflow.runtime.executor import (
     ActorHandle,
     Executor,
+    actor_index,
 )
 from workflow.runtime.faults import FaultInjector
 from workflow.state.checkpoint import inference_weights
@@ -240,6 +241,8 @@ class Run(BaseRun):
             return self.source.pid(name)
         if name == "recorder":
             return self.recorders[""].pid if self.recorders else None
+        if name.startswith("shard-"):
+            name = self.feed.shards[actor_index(name)].name  # of its server
         return next((h.pid for h in self._local_actors() if h.name == name), None)
 
     def _training_actors(self) -> list[ActorHandle]:

@@ -9,6 +9,7 @@ readers. Boxes are never split, so all records of a box go to the same reader.
 
 from __future__ import annotations
 
+import heapq
 import math
 import zlib
 from collections.abc import Mapping, Sequence
@@ -49,8 +50,11 @@ class SameHostFirst:
                 fewest(local).append(box)
             else:
                 remote.append(box)
+        loads = sorted((len(own), name) for name, own in assigned.items())  # a heap
         for box in remote:
-            fewest(list(assigned)).append(box)
+            load, name = loads[0]
+            assigned[name].append(box)
+            heapq.heapreplace(loads, (load + 1, name))
         return _in_order(assigned)
 
 

@@ -37,9 +37,10 @@ from workflow.ingest import packing, readers
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.in_flight import InFlight
 from workflow.ingest.iteration import InFlightIteration
-from workflow.ingest.messages import IterationInfo, PollResult, ReadResult, TransformResult
+from workflow.ingest.messages import IterationInfo, Pack, PollResult, ReadResult, TransformResult
 from workflow.ingest.mover import FrameMover
 from workflow.ingest.ordered import OrderedStages
+from workflow.ingest.partition import ShardGroups
 from workflow.ingest.readers import POLL_WAIT_S, STUCK_S, ReaderState
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
@@ -66,7 +67,7 @@ class IngestCoordinator:
         assignment: Assigns the boxes of an iteration to the actors.
         live: Whether unread data disappears with the producer, as it does over SST.
         silence_s: Time without progress after which the stream counts as stalled.
-        shards: Number of replay shards.
+        shards: The replay shards, or their number if each has its own server.
         held_out_every: One in this many iterations is used for validation; with 0, none.
         open_deadline_s: Timeout for opening the stream.
         describe_producer: Returns the producer's status, for error messages.
@@ -94,7 +95,7 @@ class IngestCoordinator:
         assignment: Assignment,
         live: bool,
         silence_s: float,
-        shards: int,
+        shards: int | ShardGroups,
         held_out_every: int,
         open_deadline_s: float,
         describe_producer: Callable[[], str],
@@ -117,7 +118,7 @@ class IngestCoordinator:
         self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
         self._describe_producer = describe_producer
-        self._packs = shards + 1  # lists of samples in a result
+        groups = ShardGroups.of(shards)
         self._known_pieces: dict[str, Source] = {}  # see `packing.unpack`
         self.readers: dict[str, ReaderState] = {}
         self.in_flight = InFlight(
@@ -125,12 +126,12 @@ class IngestCoordinator:
             driver.journal,
             assignment=assignment,
             transforms=transforms,
-            shards=shards,
+            shards=groups,
             held_out_every=held_out_every,
             foreign=foreign,
             joins_streams=bool(secondary_streams),
             ordered=ordered,
-            mover=FrameMover(driver) if stores_frames else None,
+            mover=FrameMover(driver, groups) if stores_frames else None,
             sample_bytes=sample_bytes,
             repeated_arrays=repeated_arrays,
             check=check,
@@ -326,18 +327,18 @@ class IngestCoordinator:
             return
         may_poll = self.stream_join.may_poll(reader)
         request.poll_next = may_poll and not reader.is_sole_reader(self.readers)
-        payloads = self._packs + request.slots
-        self._call(reader, self._on_transformed, "transform", request, payloads=payloads)
+        self._call(reader, self._on_transformed, "transform", request, payloads=request.payloads)
 
     def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
-        request = replace(iteration.request_for(reader.name), boxes=())  # the reader has them
+        request = iteration.request_for(reader.name, self.in_flight.groups)
+        request.boxes = ()  # the reader has them
         self._call(
             reader,
             self._on_transformed,
             "transform_copied",
             request,
             ConcatRefs(iteration.secondary_frames_for(reader.name)),
-            payloads=self._packs + request.slots,
+            payloads=request.payloads,
         )
 
     def _poll_and_transform(self, reader: ReaderState, limit: int) -> None:
@@ -348,7 +349,7 @@ class IngestCoordinator:
             reader.node,
             "poll_and_transform",
             most=limit,
-            payloads=self._packs + slots,
+            payloads=len(self.in_flight.groups) + slots,
             wait_s=POLL_WAIT_S,
             **options,
         )
@@ -459,12 +460,10 @@ class IngestCoordinator:
         if result.polled:
             self._on_polled(reader, result.next_poll)
 
-    def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> tuple[Any, ...]:
+    def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> Pack:
         """Journal the events of a result, and return its packs of samples."""
         readers.log_survey(self._journal, result)
-        return packing.unpack(
-            self._executor, result, payloads, self._packs, known=self._known_pieces
-        )
+        return packing.unpack(self._executor, result, payloads, known=self._known_pieces)
 
     def _log_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
         """Repeat each warning of an actor once, because its own log does not reach the screen."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from workflow import streams
 from workflow.errors import DataError, StreamError
 from workflow.ingest.intervals import OutputIntervals
-from workflow.ingest.messages import IterationInfo, PollResult
+from workflow.ingest.messages import BoxLayout, IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader, Transform
 from workflow.ranges import Draw
@@ -96,6 +96,7 @@ class StreamCursor:
         self._numbers = Progressions()  # of the iterations seen
         self._repeats: Counter[int] = Counter()  # by iteration number
         self._boxes_seen = 0
+        self._layout: tuple[Sequence[Box], BoxLayout] = (), BoxLayout()  # of the last iteration
         self._has_grid: set[bool] = set()  # over the tiled iterations so far
         self._warnings = StreamWarnings("source.tiles")
         self._empty_since: float | None = None  # time.monotonic() of the first fruitless poll
@@ -160,10 +161,13 @@ class StreamCursor:
         position = stats.get("position")
         last_step = int(stats.get("step", -1))
         first_step = max(0, last_step - int(stats.get("empty_steps", 0)))
+        boxes = tuple(arrival.boxes)
+        if boxes is not self._layout[0]:
+            self._layout = boxes, BoxLayout(boxes)
         return IterationInfo(
             number=arrival.iteration,
             time_s=arrival.time_s,
-            boxes=arrival.boxes,
+            boxes=self._layout[1],
             records=arrival.offers(),
             size_bytes=arrival.size(),
             member=member_of(arrival),

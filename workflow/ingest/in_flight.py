@@ -26,7 +26,13 @@ from workflow.errors import ConfigError
 from workflow.ingest import assignments, packing, partition
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.iteration import InFlightIteration
-from workflow.ingest.messages import IterationInfo, ReadResult, TransformRequest, TransformResult
+from workflow.ingest.messages import (
+    IterationInfo,
+    Pack,
+    ReadResult,
+    TransformRequest,
+    TransformResult,
+)
 from workflow.ingest.mover import FrameMover, Moves
 from workflow.ingest.ordered import OrderedResult, OrderedStages
 from workflow.ingest.outcomes import BY_STREAM_JOIN, OutcomeLog
@@ -57,7 +63,7 @@ class InFlight:
         journal: The run's journal.
         assignment: Assigns the boxes of an iteration to the readers.
         transforms: The prefetch limit, and the limit of boxes per actor.
-        shards: Number of replay shards.
+        shards: The replay shards, or their number if each has its own server.
         held_out_every: One in this many iterations is used for validation; with 0, none.
         foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
         joins_streams: Whether boxes need records from secondary streams.
@@ -87,7 +93,7 @@ class InFlight:
         *,
         assignment: Assignment,
         transforms: TransformsConfig,
-        shards: int,
+        shards: int | partition.ShardGroups,
         held_out_every: int,
         foreign: bool = False,
         joins_streams: bool = False,
@@ -102,7 +108,8 @@ class InFlight:
         self._assignment = assignment
         self._boxes_per_actor = transforms.boxes_per_actor
         self._prefetch = transforms.prefetch
-        self.shards = shards
+        self.groups = partition.ShardGroups.of(shards)
+        self.shards = self.groups.shards
         self._held_out = partition.HeldOutSelector(held_out_every)
         self._foreign = foreign
         self.joins_streams = joins_streams
@@ -291,7 +298,7 @@ class InFlight:
         """Return what a reader is to do with the iteration that it holds."""
         iteration = self._pending.get(info.number)
         if iteration is not None:
-            return iteration.request_for(reader)
+            return iteration.request_for(reader, self.groups)
         if info.number not in self._replayed or self.joins_streams:
             again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
             return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
@@ -313,9 +320,7 @@ class InFlight:
         elif moved.read:
             self.outcomes.count_bytes(moved, result.iteration, self.stream)
 
-    def record_transformed(
-        self, reader: str, result: TransformResult, pack: tuple[Any, ...]
-    ) -> None:
+    def record_transformed(self, reader: str, result: TransformResult, pack: Pack) -> None:
         """Record a reader's results. For a box with several readers, the first result is used.
 
         Args:

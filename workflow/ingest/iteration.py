@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
-from workflow.ingest.messages import SampleResult, TransformRequest
+from workflow.ingest.messages import Pack, SampleResult, TransformRequest
 from workflow.ingest.mover import Moves
 from workflow.ingest.ordered import OrderedResult
+from workflow.ingest.partition import ShardGroups
 from workflow.state.ledger import ByteCounts
 from workflow.types import Array, Box, Key, Member
 from workflow.windows import TimeWindows
@@ -29,8 +30,7 @@ class SecondaryFrames(NamedTuple):
 class InFlightIteration:
     """An iteration that the transform actors are processing.
 
-    Replay receives its `packs`. Each comes from one call, and has a list of samples (or a reference
-    to it) per replay shard, then one of validation samples; see `packing`.
+    Replay receives its `packs`, each of which comes from one call; see `packing`.
     """
 
     stream: str
@@ -42,7 +42,7 @@ class InFlightIteration:
     held_out: bool | None = None  # None until the secondary streams are matched
     waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> its pending boxes
     ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
-    packs: list[tuple[Any, ...]] = field(default_factory=list)
+    packs: list[Pack] = field(default_factory=list)
     first_keys: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
     made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
     moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
@@ -72,13 +72,15 @@ class InFlightIteration:
         """Return whether it is being read, or has been read and is not waiting for a stream."""
         return self.has_unread_boxes() or self.windowed is not None or self.moves is not None
 
-    def request_for(self, reader: str) -> TransformRequest:
+    def request_for(self, reader: str, groups: ShardGroups) -> TransformRequest:
         """Return the request for a reader's pending boxes, of which there may be none."""
         boxes = self.waiting.get(reader, [])
+        shards = {box.index: self.shards[box.index] for box in boxes}
         return TransformRequest(
             iteration=self.number,
             boxes=boxes,
-            shards=self.shards,
+            shards=shards,
+            groups=groups.holding(shards.values()) or [0],
             held_out=bool(self.held_out),
             slots=math.ceil(len(boxes) * self.slots_per_box),
         )
@@ -95,7 +97,7 @@ class InFlightIteration:
                     needed -= boxes
         return references
 
-    def add_samples(self, result: SampleResult, pack: tuple[Any, ...]) -> None:
+    def add_samples(self, result: SampleResult, pack: Pack) -> None:
         """Add the samples of one call, in an order that does not depend on the readers' speed."""
         self.made += result.made
         self.moments |= result.moments
@@ -107,7 +109,9 @@ class InFlightIteration:
 
     def remove_reader(self, reader: str) -> list[Box]:
         """Remove a reader, and return its pending boxes that no other reader can deliver."""
-        own = self.waiting.pop(reader, [])
+        left = [box for box in self.waiting.pop(reader, []) if box.index not in self.ended]
         self.copied.discard(reader)
+        if not left:
+            return []
         others = {box.index for boxes in self.waiting.values() for box in boxes}
-        return [box for box in own if box.index not in self.ended and box.index not in others]
+        return [box for box in left if box.index not in others]

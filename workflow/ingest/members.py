@@ -202,7 +202,7 @@ class MemberIngest(IngestCoordinator):
         reader.last_iteration = number
         info = replace(held.info, number=number, position=number, member=published.member)
         iteration = self.in_flight.assign(info, {reader.name: reader.host})
-        transform = iteration.request_for(reader.name)
+        transform = iteration.request_for(reader.name, self.in_flight.groups)
         transform.held_out = published.member.held_out
         request = OutputRequest(
             id=held.id,
@@ -253,7 +253,7 @@ class MemberIngest(IngestCoordinator):
         has_room = any(feed.held < self._queue for feed in feeds)
         if not request and (self.status.over() or not has_room):
             return
-        payloads = sum(self._packs + output.transform.slots for output in request.transforms)
+        payloads = sum(output.transform.payloads for output in request.transforms)
         poll_s = 0.0 if request else WAIT_S
         call = self._executor.call(
             reader.node, "exchange", request, self._wait_s, payloads=payloads, wait_s=poll_s
@@ -285,7 +285,7 @@ class MemberIngest(IngestCoordinator):
         for output, transformed in zip(request.transforms, result.transformed, strict=True):
             pending = self._transforming.pop(output.id)
             self._feeds[output.id.feed].held -= 1
-            own = tuple(itertools.islice(payloads, self._packs + output.transform.slots))
+            own = tuple(itertools.islice(payloads, output.transform.payloads))
             pack = self._unpack(transformed, own)
             self.in_flight.record_transformed(pending.reader, transformed, pack)
         for number, update in result.feeds.items():

@@ -17,8 +17,10 @@ classes are neither frozen nor slotted, because either makes them slower to buil
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.contract import DataContract
@@ -27,8 +29,26 @@ from workflow.types import Array, Box, Dropped, Frame, Key, Member, Sample, Stre
 if TYPE_CHECKING:
     from workflow.ensemble.feeds import MakeFeed, Output
 
-Packs = list[list[Sample | Frame]]  # one list per replay shard, and one more; see `packing`
+Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
+Pack = Mapping[int, Any]  # the same in the driver, by group: a list, or a reference to one
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
+DECODED_LAYOUTS = 32  # more than the iterations by which readers can be apart
+
+
+class BoxLayout(tuple[Box, ...]):
+    """The boxes of an iteration. Every reader reports them, but the driver decodes them once."""
+
+    @cached_property
+    def _encoded(self) -> bytes:
+        return pickle.dumps(tuple(self))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _decode_boxes, (self._encoded,)
+
+
+@lru_cache(DECODED_LAYOUTS)
+def _decode_boxes(encoded: bytes) -> tuple[Box, ...]:
+    return tuple(pickle.loads(encoded))
 
 
 @dataclass(kw_only=True)
@@ -66,10 +86,16 @@ class TransformRequest:
     iteration: int
     boxes: Sequence[Box]
     shards: Mapping[int, int]  # box index -> replay shard
+    groups: Sequence[int] = (0,)  # the replay server that each returned list is for
     held_out: bool = False  # whether the samples are for validation
     slots: int = 0  # number of objects for large arrays; see `packing`
     poll_next: bool = False  # whether to poll afterwards, which saves a call
     read_only: bool = False  # whether only the result's `fingerprint` is wanted
+
+    @property
+    def payloads(self) -> int:
+        """The number of values that the call returns after its result."""
+        return len(self.groups) + self.slots
 
 
 @dataclass(kw_only=True)
@@ -92,6 +118,7 @@ class SampleResult:
     fingerprints: dict[Key, int] = field(default_factory=dict)  # of the frames that were read
     kept_bytes: int = 0  # the size of the samples
     compute_s: float = 0.0
+    groups: Sequence[int] = (0,)  # the replay server that each list of samples is for
     stored: Packs | None = None  # the samples themselves, if their arrays are in slots
 
 

@@ -13,10 +13,11 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError
+from workflow.ingest.messages import Pack
+from workflow.ingest.partition import ShardGroups
 from workflow.runtime.dispatcher import DriverContext
 from workflow.stored import Source
 
@@ -36,12 +37,13 @@ class Moves:
 class FrameMover:
     """Starts and tracks the moves of stored frames."""
 
-    def __init__(self, driver: DriverContext) -> None:
+    def __init__(self, driver: DriverContext, groups: ShardGroups) -> None:
         self._driver = driver
+        self._groups = groups
         self._warned = False
 
     def start(
-        self, packs: Sequence[tuple[Any, ...]], shards: Mapping[int, int], done: Callable[[], None]
+        self, packs: Sequence[Pack], shards: Mapping[int, int], done: Callable[[], None]
     ) -> Moves:
         """Move the frames of an iteration that no earlier one has claimed.
 
@@ -50,18 +52,20 @@ class FrameMover:
             shards: The replay shard of each box, by index.
             done: Called when the last move has ended, unless there was none.
         """
-        lists = [samples for pack in packs for samples in pack if isinstance(samples, list)]
+        lists = [
+            samples for pack in packs for samples in pack.values() if isinstance(samples, list)
+        ]
         targets: dict[Source, int] = {}
         for sample in itertools.chain.from_iterable(lists):
             for piece in stored.pieces_in(sample.arrays.values()):
                 if piece.source.shard is None:
                     targets.setdefault(piece.source, shards[sample.box.index])
-        by_shard: dict[int, list[Source]] = defaultdict(list)
+        by_group: dict[int, list[Source]] = defaultdict(list)
         for source, shard in targets.items():
-            by_shard[shard].append(source)
+            by_group[self._groups.group_of[shard]].append(source)
         moves = Moves(done)
-        for shard, sources in by_shard.items():
-            self._move(moves, sources, shard, ATTEMPTS)
+        for group, sources in by_group.items():
+            self._move(moves, sources, self._groups.members[group][0], ATTEMPTS)
         return moves
 
     def _move(self, moves: Moves, sources: Sequence[Source], shard: int, attempts: int) -> None:

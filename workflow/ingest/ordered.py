@@ -17,7 +17,8 @@ from workflow import stored
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
-from workflow.ingest.messages import SampleResult
+from workflow.ingest.messages import Pack, SampleResult
+from workflow.ingest.partition import ShardGroups
 from workflow.ingest.window_actor import WindowActor
 from workflow.protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
@@ -29,7 +30,7 @@ from workflow.types import Dropped, Frame, Sample
 class OrderedResult(SampleResult):
     """The samples of one iteration. Its `compute_s` counts only the time in window actors."""
 
-    packs: list[tuple[Any, ...]] = field(default_factory=list)  # a list per shard, and an empty one
+    packs: list[Pack] = field(default_factory=list)
     pending_calls: int = 0  # to window actors
 
 
@@ -39,7 +40,7 @@ class _Job:
 
     actor: int
     frames: list[Frame]
-    shards: Mapping[int, int]
+    groups: Mapping[int, int]  # box index -> replay server
     held_out: bool
     result: OrderedResult  # of the whole iteration
     done: Callable[[], None]
@@ -53,7 +54,7 @@ class OrderedStages:
         chain: The transforms, in order. One of them must have time windows.
         normaliser: Measures the training samples, if given.
         seed: The seed of the run.
-        shards: Number of replay shards.
+        groups: The replay shards.
         actors: Largest number of window actors. They start when they are first needed.
         timeout_s: Timeout for each of their calls.
         no_masks: Why frames with invalid cells must be dropped, or "" if they can be masked.
@@ -70,7 +71,7 @@ class OrderedStages:
         normaliser: Normaliser | None,
         *,
         seed: int,
-        shards: int,
+        groups: ShardGroups,
         actors: int,
         timeout_s: float,
         no_masks: str = "",
@@ -79,7 +80,7 @@ class OrderedStages:
         self._executor = driver.executor
         self._normaliser = normaliser
         self._seed = seed
-        self._shards = shards
+        self._groups = groups
         self._max_actors = actors
         self._timeout_s = timeout_s
         self._initial_chain = chain  # for the actors; the copy below accumulates state
@@ -94,7 +95,7 @@ class OrderedStages:
 
     def apply(
         self,
-        packs: Sequence[tuple[Any, ...]],
+        packs: Sequence[Pack],
         shards: Mapping[int, int],
         *,
         held_out: bool,
@@ -112,8 +113,9 @@ class OrderedStages:
             The result, which is complete once it has no `pending_calls`. A frame that was lost with
             its machine is neither made nor dropped.
         """
-        frames = [frame for pack in packs for frame in self._fetch(pack[-1])]
-        by_shard: list[list[Sample]] = [[] for _ in range(self._shards + 1)]
+        frames = [frame for pack in packs for frame in self._fetch(pack[max(pack)])]
+        groups = {box: self._groups.group_of[shard] for box, shard in shards.items()}
+        by_group: dict[int, list[Sample]] = {}
         by_actor: dict[int, list[Frame]] = {}
         result = OrderedResult()
         self.windows.held_out = held_out
@@ -128,13 +130,18 @@ class OrderedStages:
                 result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
                 if self._normaliser is not None and not held_out:
                     result.moments[made.key] = chains.measure(self._chain, self._normaliser, made)
-                by_shard[shards[made.box.index]].append(made)
+                by_group.setdefault(groups[made.box.index], []).append(made)
         if result.made:
-            result.packs.append(self._pack(by_shard))
+            result.packs.append(self._pack(by_group))
         result.pending_calls = len(by_actor)
         for actor, own in by_actor.items():
             job = _Job(
-                actor=actor, frames=own, shards=shards, held_out=held_out, result=result, done=done
+                actor=actor,
+                frames=own,
+                groups={frame.box.index: groups[frame.box.index] for frame in own},
+                held_out=held_out,
+                result=result,
+                done=done,
             )
             self._send(job)
         return result
@@ -162,11 +169,11 @@ class OrderedStages:
             return True  # even a stage that keeps references may add large arrays
         return chains.needs_values(self._chain, self._normaliser, frame)
 
-    def _pack(self, by_shard: Sequence[list[Sample]]) -> tuple[Any, ...]:
+    def _pack(self, by_group: Mapping[int, list[Sample]]) -> Pack:
         """Return the lists themselves if they refer to stored frames, or else references."""
-        if any(stored.any_stored(sample.arrays) for samples in by_shard for sample in samples):
-            return tuple(by_shard)
-        return tuple(self._executor.keep(samples) for samples in by_shard)
+        if any(stored.any_stored(one.arrays) for samples in by_group.values() for one in samples):
+            return by_group
+        return {group: self._executor.keep(samples) for group, samples in by_group.items()}
 
     # ------------------------------------------------------------ window actors
 
@@ -177,9 +184,9 @@ class OrderedStages:
             self.actors[job.actor],
             "complete",
             job.frames,
-            job.shards,
+            job.groups,
             job.held_out,
-            payloads=self._shards + 1 + len(job.frames),
+            payloads=len(set(job.groups.values())) + len(job.frames),
         )
         self._pending_jobs += 1
         self._driver.dispatcher.expect(
@@ -194,7 +201,6 @@ class OrderedStages:
             "chain": self._initial_chain,
             "normaliser": self._normaliser,
             "seed": self._seed,
-            "shards": self._shards,
         }
         node, call = self._executor.start(f"window-{index}", "window", WindowActor, arguments)
         self.actors[index] = node
@@ -208,7 +214,7 @@ class OrderedStages:
     def _on_completed(self, job: _Job, call: ActorFuture, part: SampleResult) -> None:
         result = job.result
         if part.made:
-            pack = packing.unpack(self._executor, part, call.payloads, self._shards + 1, job.frames)
+            pack = packing.unpack(self._executor, part, call.payloads, job.frames)
             result.packs.append(pack)
         result.made = sorted([*result.made, *part.made])
         result.dropped += part.dropped

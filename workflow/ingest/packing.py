@@ -1,6 +1,8 @@
 """Pass the samples or frames of one call from an actor to the driver.
 
-Small ones travel in one list per replay shard, and one more for validation or the time window.
+Small ones travel in one list per replay server. The last list also takes validation samples, and
+frames for the time window.
+
 The arrays of large ones become objects of their own ("slots"), and the driver receives only their
 descriptions; see `workflow.stored`. Slots are return values of the call, so that they outlive the
 actor. The driver therefore has to choose their number before it knows the result.
@@ -19,7 +21,7 @@ from typing import Any
 from workflow import stored
 from workflow.digests import digest_of
 from workflow.ingest import chain as chains
-from workflow.ingest.messages import Packs, SampleResult
+from workflow.ingest.messages import Pack, Packs, SampleResult
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.stored import StoredArray
@@ -160,26 +162,25 @@ def unpack(
     executor: Executor,
     result: SampleResult,
     payloads: Sequence[Any],
-    packs: int,
     given: Sequence[Frame] = (),
     known: dict[str, stored.Source] | None = None,
-) -> tuple[Any, ...]:
+) -> Pack:
     """Invert `pack` in the driver.
 
     Args:
         executor: Turns the slots into sources that any actor can read.
         result: The first value of the call.
         payloads: References to its other values.
-        packs: The number of packs.
         given: The frames that the actor received. Their pieces get the driver's own sources back,
             so that all samples follow when one of these is moved.
         known: The sources of the latest repeated pieces, by ID. It is updated.
 
     Returns:
-        For each pack, a list of items whose large arrays are stored, or a reference to a list.
+        By group, a list of items whose large arrays are stored, or a reference to a list.
     """
     if result.stored is None:
-        return tuple(payloads[:packs])
+        return dict(zip(result.groups, payloads, strict=False))
+    packs = len(result.groups)
     slot_sources: dict[int, stored.Source] = {}
     given_sources = {
         piece.id: piece.source
@@ -204,7 +205,8 @@ def unpack(
                 arrays[name] = replace(array, pieces=tuple(map(bind_piece, array.pieces)))
         return replace(item, arrays=arrays)
 
-    return tuple([bind(item) for item in group] for group in result.stored)
+    lists = zip(result.groups, result.stored, strict=True)
+    return {group: [bind(item) for item in items] for group, items in lists}
 
 
 def _first_copy(known: dict[str, stored.Source], piece: str, new: stored.Source) -> stored.Source:

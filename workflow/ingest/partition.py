@@ -13,6 +13,36 @@ from workflow.types import Box, Member
 from workflow.utils.progressions import Progressions
 
 
+class ShardGroups:
+    """The replay shards of a run, divided among their servers. A node has one server.
+
+    Attributes:
+        members: The shards of each group.
+        group_of: The group of each shard.
+    """
+
+    def __init__(self, members: Iterable[Iterable[int]]) -> None:
+        self.members = [tuple(shards) for shards in members]
+        self.group_of = {shard: i for i, shards in enumerate(self.members) for shard in shards}
+
+    @classmethod
+    def of(cls, shards: int | ShardGroups) -> ShardGroups:
+        """Return the given groups, or one for each of so many shards."""
+        return cls([shard] for shard in range(shards)) if isinstance(shards, int) else shards
+
+    def __len__(self) -> int:
+        return len(self.members)
+
+    @property
+    def shards(self) -> int:
+        """The number of shards in all groups."""
+        return len(self.group_of)
+
+    def holding(self, shards: Iterable[int]) -> list[int]:
+        """Return the groups that have any of these shards, in ascending order."""
+        return sorted({self.group_of[shard] for shard in shards})
+
+
 def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
     """Return the replay shard of the box at rank `place` in an iteration.
 
@@ -27,7 +57,8 @@ def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
 def shards_of(stream: str, iteration: int, boxes: Iterable[Box], shards: int) -> dict[int, int]:
     """Return the replay shard of each box of an iteration, by box index."""
     ordered = sorted(box.index for box in boxes)
-    return {i: shard_of(stream, iteration, place, shards) for place, i in enumerate(ordered)}
+    first = shard_of(stream, iteration, 0, shards)
+    return {index: place % shards for place, index in enumerate(ordered, first)}
 
 
 def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict[str, int]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 
 from workflow.protocols import Arrival
 from workflow.ranges import Draw
@@ -19,6 +20,12 @@ Tiles = Mapping[str, int]  # position axis -> number of tiles
 
 def make_tiles(domain: Domain | None, tiles: Tiles) -> tuple[Box, ...]:
     """Return the tiles as boxes. The index varies fastest along the alphabetically first axis."""
+    return _tiles_of(domain, tuple(tiles.items()))
+
+
+@lru_cache(4)
+def _tiles_of(domain: Domain | None, counts: tuple[tuple[str, int], ...]) -> tuple[Box, ...]:
+    tiles = dict(counts)
     edges = {a: domain.edges(a, tiles.get(a, 1)) for a in domain.axes} if domain else {}
     boxes = []
     for index in range(math.prod(tiles.values())):

@@ -30,6 +30,7 @@ from workflow.ingest.messages import (
     TransformRequest,
     TransformResult,
 )
+from workflow.ingest.moments import packed
 from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
@@ -65,7 +66,7 @@ class TransformActor:
         chain: The transforms, in order.
         normaliser: Measures the normalisation statistics of training samples, if given.
         seed: The seed of the run.
-        shards: Number of replay shards.
+        shards: The replay shards, or their number if each has its own server.
         survey: Computes the plasma preview, if given. It occasionally reads whole iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
         remote: Whether results are serialised, so that they can be views of the reader's memory.
@@ -79,7 +80,7 @@ class TransformActor:
         chain: Sequence[Transform],
         normaliser: Normaliser | None,
         seed: int,
-        shards: int,
+        shards: int | partition.ShardGroups,
         survey: Survey | None = None,
         tiles: Tiles | None = None,
         remote: bool = False,
@@ -91,7 +92,8 @@ class TransformActor:
         self._describer = FrameDescriber(self._chain)
         self._normaliser = normaliser
         self._seed = seed
-        self._shards = shards
+        self._groups = partition.ShardGroups.of(shards)
+        self._remote = remote
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._weight_records = [
@@ -134,8 +136,8 @@ class TransformActor:
         """Read and transform boxes of the iteration that `poll` found.
 
         Returns:
-            A `TransformResult`, one list of samples per replay shard, the validation samples, and
-            the slots. See `packing`.
+            A `TransformResult`, a list of samples for each of the request's `groups`, and the
+            slots. See `packing`.
         """
         arrival = self._held(request.iteration)
         result = TransformResult(iteration=request.iteration)
@@ -154,7 +156,7 @@ class TransformActor:
     def poll_and_transform(self, slots: int = 0) -> tuple[Any, ...] | None:
         """Poll, and transform all boxes. A sole reader does this, as it needs no assignment.
 
-        Samples are always grouped by shard; the driver decides later if they are for validation.
+        Every replay server gets a list. The driver decides later if the samples are for validation.
 
         Returns:
             None if `poll` does. Otherwise the values of `transform`, the first of which is wrapped
@@ -165,12 +167,13 @@ class TransformActor:
             return None
         info = polled.iteration
         if info is None:
-            return (polled, *([] for _ in range(self._shards + 1 + slots)))
+            return (polled, *([] for _ in range(len(self._groups) + slots)))
         stream = self._cursor.reader.name
         request = TransformRequest(
             iteration=info.number,
             boxes=info.boxes,
-            shards=partition.shards_of(stream, info.number, info.boxes, self._shards),
+            shards=partition.shards_of(stream, info.number, info.boxes, self._groups.shards),
+            groups=range(len(self._groups)),
             slots=slots,
         )
         polled.transformed, *payloads = self.transform(request)
@@ -282,7 +285,9 @@ class TransformActor:
         began = time.monotonic()
         result.dropped += copied.dropped
         result.lost = copied.lost
-        packs: Packs = [[] for _ in range(self._shards + 1)]
+        result.groups = request.groups
+        packs: Packs = [[] for _ in request.groups]
+        by_group = dict(zip(request.groups, packs, strict=True))
         copied.frames.reverse()
         while copied.frames:
             frame = copied.frames.pop()  # frees its memory for the result of the next one
@@ -309,8 +314,9 @@ class TransformActor:
                 packs[-1].append(made)
                 continue
             if self._normaliser is not None:
-                result.moments[key] = chains.measure(self._chain, self._normaliser, made)
-            packs[request.shards[made.box.index]].append(made)
+                moments = chains.measure(self._chain, self._normaliser, made)
+                result.moments[key] = packed(moments) if self._remote else moments
+            by_group[self._groups.group_of[request.shards[made.box.index]]].append(made)
         repeated = packing.repeated_arrays(self._chain)
         measured = partial(self._needs_moments, held_out=request.held_out)
         values = packing.pack(result, packs, request.slots, measured, repeated)

@@ -27,25 +27,23 @@ class WindowActor:
         chain: The transforms, in order.
         normaliser: Measures the training samples, if given.
         seed: The seed of the run.
-        shards: Number of replay shards.
     """
 
     def __init__(
-        self, *, chain: Sequence[Transform], normaliser: Normaliser | None, seed: int, shards: int
+        self, *, chain: Sequence[Transform], normaliser: Normaliser | None, seed: int
     ) -> None:
         self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
         self._normaliser = normaliser
         self._seed = seed
-        self._shards = shards
 
     def complete(
-        self, frames: Sequence[Frame], shards: Mapping[int, int], held_out: bool
+        self, frames: Sequence[Frame], groups: Mapping[int, int], held_out: bool
     ) -> tuple[Any, ...]:
         """Apply the stages after the time window.
 
         Args:
             frames: Results of `chain.add_to_window`.
-            shards: The replay shard of each box, by index.
+            groups: The replay server of each box, by index.
             held_out: Whether the samples are for validation, and therefore not measured.
 
         Returns:
@@ -53,8 +51,8 @@ class WindowActor:
             that was lost with its machine is neither made nor dropped.
         """
         began = time.monotonic()
-        result = SampleResult()
-        packs: Packs = [[] for _ in range(self._shards + 1)]
+        result = SampleResult(groups=sorted(set(groups.values())))
+        packs: Packs = [[] for _ in result.groups]
         for frame in frames:
             try:
                 fetched = self._with_needed_values(frame)
@@ -70,7 +68,7 @@ class WindowActor:
             result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
             if fetched is not frame:
                 made = _share_unchanged(made, frame, fetched)
-            packs[shards[made.box.index]].append(made)
+            packs[result.groups.index(groups[made.box.index])].append(made)
         result.compute_s = time.monotonic() - began
 
         def is_scored(name: str, array: Array) -> bool:

@@ -12,9 +12,9 @@ import os
 import resource
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
 from workflow.recipes import invoke
@@ -77,10 +77,10 @@ class ConcatRefs(RefList):
 
 
 class RefItem(NamedTuple):
-    """One item of a stored list. It can be used like a reference to that item."""
+    """One item of a stored list or mapping. It can be used like a reference to that item."""
 
     reference: Any
-    position: int
+    position: Hashable
 
 
 @dataclass(eq=False)
@@ -94,7 +94,7 @@ class SharedArgument:
 # How to rebuild an argument: None for a plain one, or the number of flat arguments and whether to
 # concatenate them. If it has `RefItem`s, a third entry selects from those: for each value, the
 # argument's index and the position in it or None. A lone `RefItem` has None as its second entry.
-Span = tuple[int, bool] | tuple[int, bool | None, list[tuple[int, int | None]]] | None
+Span = tuple[int, bool] | tuple[int, bool | None, list[tuple[int, Hashable]]] | None
 
 
 def unflatten(arguments: Sequence[Any], spans: Sequence[Span]) -> list[Any]:
@@ -137,7 +137,7 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[Span]]:
     return flat, spans
 
 
-def _distinct(items: Sequence[Any]) -> tuple[list[Any], list[tuple[int, int | None]]]:
+def _distinct(items: Sequence[Any]) -> tuple[list[Any], list[tuple[int, Hashable]]]:
     """Return references, of which neighbouring `RefItem`s share one, and each item's place."""
     references: list[Any] = []
     selection = []
@@ -280,6 +280,10 @@ class Executor(Protocol):
         """
         ...
 
+    def group_shards(self, count: int) -> list[list[int]]:
+        """Divide replay shards by node. Each group is one actor, named after its first shard."""
+        ...
+
     def beside_shard(
         self, shard: int, work: Callable[[], Any], *, payloads: int = 0
     ) -> ActorFuture:
@@ -417,6 +421,9 @@ class InlineExecutor:
     def move(self, sources: Sequence[Source], shard: int) -> ActorFuture | None:
         return None
 
+    def group_shards(self, count: int) -> list[list[int]]:
+        return [[*range(count)]]
+
     def beside_shard(
         self, shard: int, work: Callable[[], Any], *, payloads: int = 0
     ) -> ActorFuture:
@@ -445,6 +452,25 @@ class InlineExecutor:
         self._dead.clear()
 
 
+Calls = Sequence[tuple[ActorHandle, Sequence[Any]]]  # each actor with its arguments
+
+
+@runtime_checkable
+class CallsByNode(Protocol):
+    """An executor that reaches the actors of a node with one message."""
+
+    def call_each(self, method: str, calls: Calls) -> list[ActorFuture]:
+        """See the function `call_each`."""
+        ...
+
+
+def call_each(executor: Executor, method: str, calls: Calls) -> list[ActorFuture]:
+    """Call one method of many actors. The results must be small, and cannot be passed on."""
+    if isinstance(executor, CallsByNode):
+        return executor.call_each(method, calls)
+    return [executor.call(node, method, *arguments) for node, arguments in calls]
+
+
 def result_of(host: Executor, call: ActorFuture) -> Any:
     """Like `Executor.result`, but raise DeviceFailed if the error is that of a learner's GPU."""
     try:
@@ -456,6 +482,22 @@ def result_of(host: Executor, call: ActorFuture) -> Any:
         if call.node.kind == "learner" and is_device_error(text):
             raise DeviceFailed(f"{call.node.name}: {text.splitlines()[0][:300]}") from e
         raise
+
+
+class ItemFetcher:
+    """Like `Executor.fetch`, but it fetches an object only once for all of its `RefItem`s."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+        self._fetched: dict[int, tuple[Any, Any]] = {}  # each reference and its value, by its ID
+
+    def __call__(self, payload: Any) -> Any:
+        if not isinstance(payload, RefItem):
+            return self._executor.fetch(payload)
+        reference = payload.reference
+        if id(reference) not in self._fetched:
+            self._fetched[id(reference)] = reference, self._executor.fetch(reference)
+        return self._fetched[id(reference)][1][payload.position]
 
 
 def object_exists(host: Executor, payload: Any) -> bool:

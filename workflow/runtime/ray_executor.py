@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -43,6 +44,7 @@ from workflow.runtime.executor import (
     TOO_SMALL,
     ActorFuture,
     ActorHandle,
+    Calls,
     Exclusion,
     ProcessInfo,
     RefItem,
@@ -70,6 +72,7 @@ from workflow.runtime.ray_private import cluster_node, fork_server
 from workflow.runtime.ray_private.scheduling import on_node
 from workflow.runtime.ray_source import RaySource
 from workflow.runtime.ray_variables import START_S
+from workflow.runtime.relays import FEWEST, Invocation, RelayedCall, Relays
 from workflow.stored import Source
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
@@ -166,7 +169,7 @@ class _Actor:
         self._meter = _Meter(name) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather`
 
-    def about(self) -> ProcessInfo:
+    def about(self, *tokens: Any) -> ProcessInfo:
         return replace(
             describe_process(),
             address=ray.util.get_node_ip_address(),  # type: ignore[no-untyped-call]
@@ -176,10 +179,14 @@ class _Actor:
         )
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
-        """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""
+        """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`).
+
+        Further payloads are tokens; see `workflow.runtime.relays`.
+        """
         self._heap.tidy()
         method, wait_s, spans, flat, places = order
-        for place, payload in zip(places, payloads, strict=True):
+        flat = [pickle.loads(a.data) if isinstance(a, _Serialised) else a for a in flat]
+        for place, payload in zip(places, payloads, strict=False):
             flat[place] = payload
         arguments = unflatten(flat, spans)
         bound = getattr(self.node, method)
@@ -233,21 +240,29 @@ class _Move(ActorFuture):
     sources: Sequence[RaySource]
 
 
+@dataclass(frozen=True)
 class _Serialised:
-    """Arrives in an actor as the value that it was made of."""
+    """A pickled argument, which only the actor that receives it loads."""
 
-    def __init__(self, value: Any) -> None:
-        self._bytes = ray.cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self._bytes,)
+    data: bytes
 
 
 def _serialised_once(argument: Any) -> Any:
     if not isinstance(argument, SharedArgument):
         return argument
-    argument.serialised = argument.serialised or _Serialised(argument.value)
+    if argument.serialised is None:
+        argument.serialised = _Serialised(ray.cloudpickle.dumps(argument.value))  # type: ignore[no-untyped-call]
     return argument.serialised
+
+
+def _invocation(method: str, arguments: Sequence[Any], wait_s: float = 0.0) -> Invocation:
+    """Return the arguments of `_Actor.invoke`."""
+    flat, spans = flatten([*map(_serialised_once, arguments)])
+    places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
+    given = [flat[i] for i in places]  # Ray resolves only top-level references
+    for i in places:  # sending the rest as one argument takes a third of the time
+        flat[i] = None
+    return Invocation((method, wait_s, spans, flat, places), given)
 
 
 def make_executor(
@@ -333,6 +348,11 @@ def _dead_nodes() -> int:
     return sum(not node["Alive"] for node in ray.nodes())  # type: ignore[no-untyped-call]
 
 
+def _reservable(amount: float) -> float:
+    """Round down an amount above 1, of which Ray reserves only whole numbers."""
+    return math.floor(amount + 1e-9) if amount > 1 else amount
+
+
 def required_gpus(share: float, nodes: int) -> float:
     """Return the GPUs needed by `nodes` actors that each reserve `share` GPUs."""
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
@@ -375,6 +395,7 @@ class RayExecutor:
         self._placer = Placer(cpus=cpus, gpus=self._gpus)
         self._cluster: list[ClusterNode] = []
         self._homes: dict[str, ClusterNode | None] = {}  # by actor name
+        self._groups: dict[str, list[int]] = {}  # the replay shards, by their server's name
         self._counts: dict[str, int] = {}  # actors of the run, by kind
         self.avoided: set[str] = set()  # hosts that get new actors only as a last resort
         self._moved: set[tuple[str, str | None]] = set()  # (actor, host) that it was meant to leave
@@ -382,6 +403,8 @@ class RayExecutor:
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
         self._helpers = NodeHelpers(self._ray_works)
+        self._relays = Relays()
+        self._node_ids: dict[ActorHandle, str] = {}  # of the learners on a cluster
         self._starting = StartingActors()
         self._starts_checked_at = -math.inf
         self._folder: Path | None = None
@@ -505,14 +528,34 @@ class RayExecutor:
         if self._alone:
             return {}
         if name in self._homes or time.monotonic() - self._listed_at > REFRESH_S:
-            self._cluster = self.cluster_nodes()
-            self._listed_at = time.monotonic()
+            self._list_nodes()
         self._moved |= {(name, host) for host in self.avoided}
         home = self._homes[name] = pinned or self._preferred_place(name, kind)
         if home is None or len(self._cluster) == 1:
             return {}
         # Ray places an actor that reserves nothing at random, so reserve a byte.
         return {"scheduling_strategy": on_node(home.id, strict=bool(pinned)), "memory": 1}
+
+    def _list_nodes(self) -> None:
+        self._cluster = self.cluster_nodes()
+        self._listed_at = time.monotonic()
+
+    def group_shards(self, count: int) -> list[list[int]]:
+        by_home: dict[str, list[int]] = defaultdict(list)
+        if not self._alone:
+            self._list_nodes()
+        for shard in range(count):
+            by_home[self._planned_node(shard)].append(shard)
+        self._groups = {f"shard-{shards[0]}": shards for shards in by_home.values()}
+        return [*by_home.values()]
+
+    def _planned_node(self, shard: int) -> str:
+        """Return the ID of a replay shard's node, or its own name if no node has room yet."""
+        if self._alone:
+            return self._here
+        name = f"shard-{shard}"
+        home = self._preferred_place(name, "shard")
+        return name if home is None else home.id
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """Describe the resources that are short for these actor counts by kind, or return "".
@@ -547,9 +590,10 @@ class RayExecutor:
             raise self._monitor.problem
         # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
         tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
+        shares = len(self._groups.get(name, [name]))  # a replay server reserves for each shard
         actor = self._actor_class.options(
-            num_cpus=self._cpus.get(kind, 0),
-            num_gpus=self._gpus.get(kind, 0),
+            num_cpus=_reservable(self._cpus.get(kind, 0) * shares),
+            num_gpus=_reservable(self._gpus.get(kind, 0) * shares),
             max_restarts=0,
             max_task_retries=0,
             runtime_env=tuned if kind in READERS else None,
@@ -570,7 +614,7 @@ class RayExecutor:
         return node, first_call
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        reference = node.engine.about.remote()
+        reference = node.engine.about.remote(*self._relays.tokens(node))
         return ActorFuture(node=node, method="start", reference=reference, payloads=())
 
     def call(
@@ -582,15 +626,29 @@ class RayExecutor:
         wait_s: float = 0.0,
     ) -> ActorFuture:
         self._require_raylet()
-        flat, spans = flatten([*map(_serialised_once, arguments)])
-        places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
-        given = [flat[i] for i in places]  # Ray resolves only top-level references
-        for i in places:  # sending the rest as one argument takes a third of the time
-            flat[i] = None
-        remote = node.engine.invoke.options(num_returns=1 + payloads)
-        refs = remote.remote((method, wait_s, spans, flat, places), *given)
+        order, given = _invocation(method, arguments, wait_s)
+        remote = node.engine.invoke
+        if payloads:
+            remote = remote.options(num_returns=1 + payloads)
+        refs = remote.remote(order, *given, *self._relays.tokens(node))
         reference, *rest = refs if payloads else (refs,)
+        self._relays.note_direct(node, reference)
         return ActorFuture(node=node, method=method, reference=reference, payloads=tuple(rest))
+
+    def call_each(self, method: str, calls: Calls) -> list[ActorFuture]:
+        self._require_raylet()
+        by_node: dict[str | None, dict[ActorHandle, Sequence[Any]]] = defaultdict(dict)
+        for node, arguments in calls:
+            by_node[self._node_ids.get(node)][node] = arguments
+        futures: list[ActorFuture] = []
+        for node_id, own in by_node.items():
+            if node_id and len(own) >= FEWEST and self._relays.is_ready(node_id, self._ray_works):
+                invocations = {node: _invocation(method, given) for node, given in own.items()}
+                futures += self._relays.send(node_id, method, invocations)
+            else:
+                futures += [self.call(node, method, *given) for node, given in own.items()]
+        by_actor = {future.node: future for future in futures}
+        return [by_actor[node] for node, _ in calls]
 
     def gather(
         self,
@@ -618,7 +676,7 @@ class RayExecutor:
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
-        refs = [call.reference for call in calls]
+        refs = [*dict.fromkeys(call.reference for call in calls)]
         left_s = timeout_s
         while not (done := ray.wait(refs, timeout=min(left_s, REFRESH_S))[0]):
             left_s -= REFRESH_S
@@ -632,6 +690,9 @@ class RayExecutor:
         self._report_problem()  # before the failures that it causes
         self._helpers.note_starts()
         there = set(done)
+        for call in calls:
+            if isinstance(call, RelayedCall) and call.reference in there:
+                self._relays.open(call)
         return [call for call in calls if call.reference in there]
 
     def result(self, call: ActorFuture) -> Any:
@@ -639,6 +700,10 @@ class RayExecutor:
         while not self._starting.wait_for(call.node, REFRESH_S):
             self._report_problem()
             self._handle_failed_starts()
+        if isinstance(call, RelayedCall):
+            self._relays.open(call)
+            if call.finished is not None:
+                return call.finished.value
         try:
             value = self._on_store(ray.get, call.reference)
         except ray.exceptions.RayTaskError as e:
@@ -669,7 +734,9 @@ class RayExecutor:
         return value
 
     def _note_node(self, actor: ActorHandle, node_id: str) -> None:
-        """Record where a replay shard runs, which Ray decides if its chosen node is full."""
+        """Record where a learner or a replay server runs, which Ray decides if a node is full."""
+        if actor.kind == "learner" and len(self._cluster) > 1:
+            self._node_ids[actor] = node_id
         home = self._homes.get(actor.name)
         if self._alone or actor.kind != "shard" or (home is not None and home.id == node_id):
             return
@@ -775,7 +842,8 @@ class RayExecutor:
 
     def _shard_node(self, shard: int) -> ClusterNode | None:
         """Return the node of a replay shard or, until it has started, the one chosen for it."""
-        return self._homes.get(f"shard-{shard}")
+        server = next((name for name, shards in self._groups.items() if shard in shards), None)
+        return self._homes.get(server or f"shard-{shard}")
 
     def wait_for_helpers(self, calls: Sequence[ActorFuture], within_s: float) -> list[ActorFuture]:
         pending = {call.reference: call for call in calls}
@@ -821,12 +889,14 @@ class RayExecutor:
         if node in self._placeholders:
             return
         self._helpers.forget(node)
+        self._node_ids.pop(node, None)
         if node.pid is not None and node.host == socket.gethostname():
             try:
                 os.kill(node.pid, signal.SIGKILL)  # a suspended process ignores ray.kill
             except ProcessLookupError:
                 log.debug("%s: its process %d has already exited", node.name, node.pid)
         if not self._ray_lost():
+            self._relays.forget(node)
             ray.kill(node.engine, no_restart=True)
 
     def _report_problem(self) -> None:
@@ -879,6 +949,7 @@ class RayExecutor:
             for node in [*self._nodes, *self._helpers.all()]:
                 ray.kill(node.engine, no_restart=True)
             self._remove_spilled_samples()
+        self._relays.close()
         self._head.close()
         self._monitor.close()
         if self._advertised:

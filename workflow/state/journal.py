@@ -46,6 +46,7 @@ ROLLBACKS = (RESUME, REPEAT)  # events that supersede earlier ones
 # What a step writes, and writes again when it is repeated.
 STEP_EVENTS = (
     "learner/loss",
+    "learner/losses",
     "learner/lr",
     "reduce/update",
     "reduce/skipped",

@@ -366,15 +366,18 @@ class Ledger:
 
     def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> list[Key]:
         """Record the recent and replayed samples of an applied update; return those first used."""
-        drawn = [*map(tuple, now)]
-        recent = len(drawn)
-        drawn += map(tuple, replayed)
-        self.entries.drawn += len(drawn)
-        self.entries.replayed += len(drawn) - recent
+        recent = [*map(Key._make, now)]
+        older = [*map(Key._make, replayed)]
+        return self.trained_on(recent + older, drawn=len(recent + older), replayed=len(older))
+
+    def trained_on(self, keys: Iterable[Key], *, drawn: int, replayed: int) -> list[Key]:
+        """Like `trained`, given the counts. `keys` may omit samples that were trained on before."""
+        self.entries.drawn += drawn
+        self.entries.replayed += replayed
         if len(self._trained) > self._trained_limit:
             self._trained.clear()
         first_used = []
-        for key in map(Key._make, filterfalse(self._trained.__contains__, drawn)):
+        for key in filterfalse(self._trained.__contains__, keys):
             self._trained.add(key)
             fates = self.entries.edit(key).fates
             if WAS_TRAINED not in fates:

@@ -37,7 +37,9 @@ def read_step_log(folder: Path) -> StepLog:
     for event in read_journal(folder):
         step: Any = event.get("step")
         match event["event"]:
-            case "learner/loss":
+            case "learner/losses":
+                past.parts[step].update(zip(event["learners"], event["parts"], strict=True))
+            case "learner/loss" if "part" in event:
                 past.parts[step][event.get("instead_of") or event["learner"]] = event["part"]
             case "reduce/update":
                 past.updates[step] = event

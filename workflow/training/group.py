@@ -13,7 +13,7 @@ from workflow.averaging.blocks import BlockReport, Fault, FaultKind
 from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError, DataError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, call_each
 from workflow.training.membership.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other ranks to give up, after one has timed out
@@ -210,8 +210,7 @@ class RankGroup:
         self.attempt += 1
         replies = Replies(nodes=self.nodes)
         self._queued = _SentRequest(request, replies, done, extra_s)
-        for rank in range(len(self.nodes)):
-            self._send(request, replies, rank)
+        self._send(request, replies, range(len(self.nodes)))
 
     def watch(self) -> None:
         """End a request to which ranks have not replied in time."""
@@ -258,19 +257,20 @@ class RankGroup:
 
     def _submit(self, ranks: Sequence[int]) -> None:
         assert self._pending is not None
-        request = self._pending.request
         replies = self._pending.replies
+        self._send(self._pending.request, replies, ranks)
         for rank in ranks:
-            self._send(request, replies, rank)
             self._expect(replies, rank)
 
-    def _send(self, request: Request, replies: Replies, rank: int) -> None:
-        replies.calls[rank] = self._driver.executor.call(
-            replies.nodes[rank],
-            request.method,
-            *request.arguments[rank],
-            payloads=request.payloads[rank] if request.payloads else 0,
-        )
+    def _send(self, request: Request, replies: Replies, ranks: Sequence[int]) -> None:
+        executor = self._driver.executor
+        calls = [(replies.nodes[rank], request.arguments[rank]) for rank in ranks]
+        if request.steps and not any(request.payloads):
+            replies.calls |= zip(ranks, call_each(executor, request.method, calls), strict=True)
+            return
+        for rank, (node, arguments) in zip(ranks, calls, strict=True):
+            payloads = request.payloads[rank] if request.payloads else 0
+            replies.calls[rank] = executor.call(node, request.method, *arguments, payloads=payloads)
 
     def _expect(self, replies: Replies, rank: int) -> None:
         replied = partial(self._replied, replies, rank)

@@ -112,7 +112,7 @@ class Rig:
         while self.intake.ready:
             iteration = self.intake.ready.popleft()
             for pack in iteration.packs:
-                for payload in pack:
+                for payload in pack.values():
                     for sample in self.host.fetch(payload):
                         self.samples[sample.iteration, sample.box.index] = sample.arrays
             for key in iteration.made:

@@ -89,7 +89,7 @@ def test_an_actor_has_only_what_it_learns_from_sent(tmp_path, start, received):
         info = kit.wait_for(lambda: (polled := node.poll()) and polled.iteration, "iteration")
         shards = dict.fromkeys(range(4), 0)
         request = TransformRequest(iteration=info.number, boxes=info.boxes[:dealt], shards=shards)
-        result, samples, _ = node.transform(request)
+        result, samples = node.transform(request)
         assert (info.size_bytes, result.read_bytes) == (PUBLISHED, read)
         assert read <= received() - before < read + METADATA
         assert [s.arrays["particles"].shape for s in samples] == [(2000, 3)] * (2 if dealt else 0)

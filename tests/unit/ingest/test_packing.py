@@ -18,7 +18,7 @@ def test_only_an_equal_array_that_still_exists_is_shared(monkeypatch):
         sample = Sample(stream="", iteration=0, time_s=0, box=None, arrays=arrays)
         result, *values = packing.pack(SampleResult(), [[sample]], 2, repeated=["mesh"])
         payloads = [executor.keep(value) for value in values]
-        ((received,),) = packing.unpack(executor, result, payloads, 1, known=known)
+        (received,) = packing.unpack(executor, result, payloads, known=known)[0]
         np.testing.assert_equal(stored.fetched(received.arrays), arrays)
         assert len(received.arrays["field"].pieces[0].source.arrays) == 1  # it keeps no mesh alive
         return received.arrays["mesh"].pieces[0].source

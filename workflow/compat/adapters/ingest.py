@@ -98,14 +98,23 @@ class Transit(TransformActor):
         on: bool = False,
     ) -> tuple[Any, ...]:
         request = TransformRequest(
-            iteration=iteration, boxes=boxes, shards=shards, held_out=held_out, poll_next=on
+            iteration=iteration,
+            boxes=boxes,
+            shards=shards,
+            groups=self._lists(),
+            held_out=held_out,
+            poll_next=on,
         )
         result, *packs = self.transform(request)
         return (_from_transform(result, self._cursor), *packs)
 
     def look_and_take(self) -> tuple[Any, ...] | None:
         values = self.poll_and_transform()
-        return values and (_from_poll(values[0], self._cursor), *values[1:])
+        return values and (_from_poll(values[0], self._cursor), *values[1:], [])
+
+    def _lists(self) -> range:
+        """Number the released results: one list per shard, and one of validation samples."""
+        return range(len(self._groups) + 1)
 
     def copy(self, iteration: int, boxes: Sequence[Box], waiting: Collection[int]) -> Fields:
         return _from_read(self.copy_boxes(iteration, boxes, waiting))
@@ -117,7 +126,9 @@ class Transit(TransformActor):
         held_out: bool,
         partners: Sequence[Frame | Dropped],
     ) -> tuple[Any, ...]:
-        request = TransformRequest(iteration=iteration, boxes=(), shards=shards, held_out=held_out)
+        request = TransformRequest(
+            iteration=iteration, boxes=(), shards=shards, groups=self._lists(), held_out=held_out
+        )
         result, *packs = self.transform_copied(request, partners)
         return (_from_transform(result, self._cursor), *packs)
 
@@ -183,7 +194,7 @@ class UnderWay(InFlight):
             kept_bytes=receipt["kept"],
             compute_s=receipt["compute_s"],
         )
-        self.record_transformed(reader, result, payloads)
+        self.record_transformed(reader, result, dict(enumerate(payloads)))
 
     def took_all(
         self, reader: str, host: str | None, answer: Mapping[str, Any], payloads: tuple[Any, ...]

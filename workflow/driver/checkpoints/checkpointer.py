@@ -34,7 +34,7 @@ from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.protocols import SELF_CHECK
-from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
+from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, RefList, gather_results
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     BEST,
@@ -274,7 +274,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             if snapshot.interim:
                 regular = self.best.ranking
                 snapshot.facts = {**snapshot.facts, REGULAR_BEST: regular and regular.fields()}
-        snapshot.nodes = {**data.nodes, **run.training.reducers.state()}
+        snapshot.nodes = run.training.reducers.state()
         snapshot.waiting.add(DIGEST)
         run.learners.agreed(partial(self._digest_arrived, snapshot))
         self._expect(snapshot, source.node)
@@ -403,7 +403,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             return self.best.ranking, e
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
-        return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
+        arrays = snapshot.arrays(ItemFetcher(self._run.executor))
+        return ResumeState(arrays=arrays, plain=snapshot.plain)
 
 
 def request_state(run: RunContext, learner: ActorHandle) -> ActorFuture:

@@ -170,7 +170,7 @@ def _why_miscounted(run: RunContext, learned: int | None) -> str:
 def _why_replay_is_unusable(run: RunContext, feed_failed: bool) -> str:
     if feed_failed or (run.dispatcher.raised | run.dispatcher.unrecorded) & CHANGES_REPLAY:
         return "replay was half changed"
-    return "a replay shard did not respond" if run.dispatcher.waits_for(run.feed.shards) else ""
+    return "a replay shard did not respond" if run.dispatcher.waits_for(run.feed.servers) else ""
 
 
 class _Collector:

@@ -13,7 +13,7 @@ import dataclasses
 import json
 import logging
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -57,6 +57,7 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
+from workflow.training.replay.shard_server import join_states
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 
@@ -557,15 +558,16 @@ def stream_position(key: Key) -> tuple[int, int]:
     return stream_generation(key.stream), key.iteration
 
 
-def newest_replay_state(executor: Executor, folder: Path, part: int) -> dict[str, Array]:
-    """Return a replay shard's state in the newest checkpoint that has all of it, or {} if none."""
+def newest_replay_state(executor: Executor, folder: Path, parts: Sequence[int]) -> dict[str, Array]:
+    """Return a replay server's state in the newest checkpoint that has all of it, or {} if none."""
     for path in list_checkpoints(folder):
         try:
-            state = arrays_with_prefix(read(path), f"replay/{part}")
+            saved = read(path)
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
             continue
-        state = ShardIO(executor).load(state, shard=part)
+        state = join_states({part: arrays_with_prefix(saved, f"replay/{part}") for part in parts})
+        state = ShardIO(executor).load(state, shard=parts[0])
         if not _count_lost(stored.pieces_in(state.values())):
             return state
         log.warning("Skipping a checkpoint: %s has missing or damaged frames.", path)

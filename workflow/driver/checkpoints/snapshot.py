@@ -18,7 +18,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -47,12 +47,13 @@ class DataSnapshot:
     """The data of a run at one moment. Its object references may still be pending."""
 
     step: int
-    nodes: Mapping[str, Any]  # references to the states of shards and reducers
+    replay: Sequence[Any]  # references to the states of the replay servers
     batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
     moments: Mapping[str, Array]
     ledger: Mapping[str, Array]
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]  # see `data_state`
+    nodes: Mapping[str, Any] = field(default_factory=dict)  # references to the states of reducers
     windows: Mapping[str, Array] = field(default_factory=dict)
     wait_s: float = 0.0  # how long training paused
     waiting: set[ActorFuture | str] = field(default_factory=set)  # what has yet to arrive
@@ -60,6 +61,7 @@ class DataSnapshot:
     def arrays(self, fetch: Callable[[Any], Any]) -> dict[str, Array]:
         """Resolve the references with `fetch`, and return all arrays under their stored names."""
         groups = {name: fetch(state) for name, state in self.nodes.items()}
+        groups["replay"] = {name: a for state in self.replay for name, a in fetch(state).items()}
         for name, batch in self.batches.items():
             groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
         groups["held_out"] = self.held_out
@@ -104,7 +106,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         if not self.due() or not self._can_take():
             return
         self._due_at = self._due_at or time.monotonic()
-        if not run.dispatcher.waits_for(run.feed.shards):
+        if not run.dispatcher.waits_for(run.feed.servers):
             self._take(final=False)
 
     def finish(self) -> None:
@@ -169,11 +171,10 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         due_at = self._due_at or time.monotonic()
         self._due_at = None
         run.validator.windows.collect(run.executor, run.feed.held_out)
-        shards = run.feed.shards
-        states = [run.executor.call(shard, "state") for shard in shards]
+        servers = run.feed.servers
         data = DataSnapshot(
             step=run.training.steps,
-            nodes={f"replay/{part}": call.reference for part, call in enumerate(states)},
+            replay=[run.executor.call(server, "state").reference for server in servers],
             batches=run.feed.batches(),
             moments=run.feed.moments,
             ledger=self._ledger.of(run.ledger),
@@ -184,8 +185,8 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         snapshot = self._extend(data, final=final)
         snapshot.wait_s = time.monotonic() - due_at
         self._snapshot = snapshot
-        for shard in shards:
-            self._expect(snapshot, shard, self._timeout_s)
+        for server in servers:
+            self._expect(snapshot, server, self._timeout_s)
 
     def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""

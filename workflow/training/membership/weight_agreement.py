@@ -11,7 +11,7 @@ from typing import Any
 from workflow.digests import digest_of_weights
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorHandle
+from workflow.runtime.executor import ActorHandle, call_each
 from workflow.training.membership.learner_registry import LearnerRegistry
 
 log = logging.getLogger(__name__)
@@ -68,12 +68,13 @@ class WeightAgreement:
         of_absent = [digest for name, digest in reported.items() if name not in asked]
         voters = len(asked) + len(of_absent)
         replies: dict[str, str] = {}
+        counts = Counter(of_absent)
         delivered = False
 
         def on_reply(name: str, digest: str) -> None:
             nonlocal delivered
             replies[name] = digest
-            counts = Counter([*of_absent, *replies.values()])
+            counts[digest] += 1
             most_common, count = counts.most_common(1)[0]
             agreed = most_common if 2 * count > voters else ""
             if not delivered and (agreed or len(replies) == len(asked)):
@@ -84,10 +85,11 @@ class WeightAgreement:
             learners.failed(node, error)
             on_reply(node.name, reported.get(node.name, ""))
 
-        for name in asked:
-            node = learners.members[name].node
-            call = self._driver.executor.call(node, "digest")
-            failed = partial(on_failure, node)
+        calls = [(learners.members[name].node, ()) for name in asked]
+        for name, call in zip(
+            asked, call_each(self._driver.executor, "digest", calls), strict=True
+        ):
+            failed = partial(on_failure, call.node)
             self._driver.dispatcher.expect(
                 call, partial(on_reply, name), failed, learners.silent_s, raised=failed
             )

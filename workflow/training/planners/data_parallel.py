@@ -13,6 +13,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from workflow.averaging.blocks import (
@@ -23,6 +24,7 @@ from workflow.averaging.blocks import (
     Contribution,
     FaultKind,
 )
+from workflow.averaging.step_table import unusual_steps
 from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
@@ -409,12 +411,12 @@ class DataParallelPlanner:
         return review
 
     def _watch_pace(self, block: Block, replies: Replies) -> None:
-        gradients = Counter(
-            rank
-            for inputs in block.steps.values()
-            for gradient in inputs
-            for rank in gradient.ranks + gradient.auditors
-        )
+        gradients = Counter[int]()
+        for inputs, steps in groupby(block.steps.values()):  # most steps are dealt alike
+            count = len([*steps])
+            for gradient in inputs:
+                for rank in gradient.ranks + gradient.auditors:
+                    gradients[rank] += count
         busy = set(block.aggregators if self._sharded else block.aggregators[: block.replicas])
         work = {
             node: Work(gradients[rank], rank in busy, replies.results[rank].working_s)
@@ -588,8 +590,7 @@ def _steps_by_learner(block: Block, replies: Replies, spoilt: Set[int]) -> dict[
 def _typical_rank(reports: Mapping[int, BlockReport]) -> int:
     """Return the rank of a report that agrees with the most others."""
     outcomes = {
-        rank: (report.weights, *((step.rejected, bool(step.skipped)) for step in report.steps))
-        for rank, report in reports.items()
+        rank: (report.weights, *unusual_steps(report.steps)) for rank, report in reports.items()
     }
     counts = Counter(outcomes.values())
     return max(sorted(outcomes), key=lambda rank: counts[outcomes[rank]])

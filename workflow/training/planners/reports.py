@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.averaging.blocks import Block, BlockReport, Contribution, StepReport
+from workflow.averaging.step_table import BUSY_S, FIRST_TERM, GRADIENT_S, StepTable
 from workflow.runtime.executor import ActorHandle
 from workflow.state.journal import Journal
 from workflow.training.carried import Observer
@@ -21,6 +23,7 @@ from workflow.training.voting import VoteResult
 log = logging.getLogger(__name__)
 
 NON_FINITE = "non-finite values"
+MEAN = "mean"  # in place of a learner's name, in the `learner/loss` event of a large group
 BY_GRADIENT = ("density", "norms", "cosines", "agreement")  # metrics of which ranks may know a part
 
 Event = tuple[str, Mapping[str, Any]]  # of the journal: its name and fields
@@ -54,6 +57,87 @@ def skipped_step(
         "norms": {},
     }
     return StepResult(event=event, non_finite=non_finite)
+
+
+@dataclass(kw_only=True)
+class _RankReports:
+    """What the ranks reported of one step.
+
+    Attributes:
+        details: By rank. Of a large group, only the reports that have more than their losses.
+        losses: The total loss of each gradient, by name.
+        events: The journal's events for those losses.
+        busy_s: The shortest time that a rank spent on the exchange; the others also waited.
+    """
+
+    details: Mapping[int, StepReport]
+    losses: Mapping[str, float]
+    events: Sequence[Event]
+    busy_s: float
+
+
+def _read_singly(assignment: Assignment, replies: Replies, rank: int) -> Iterator[_RankReports]:
+    """Yield the reports of each step that a rank finished, with an event for each gradient."""
+    finished = zip(assignment.block.steps.items(), replies.results[rank].steps, strict=False)
+    for i, ((number, inputs), shared) in enumerate(finished):
+        reports = {
+            other: report.steps[i]
+            for other, report in replies.results.items()
+            if i < len(report.steps)
+        }
+        events = []
+        if assignment.vote is None:
+            losses = _total_losses(inputs, shared, reports)
+            events = _loss_events(assignment, number, reports, losses)
+        else:  # the ballots are in the journal already
+            losses = dict(assignment.vote.losses)
+        busy_s = min(report.busy_s for report in reports.values())
+        yield _RankReports(details=reports, losses=losses, events=events, busy_s=busy_s)
+
+
+def _tables(assignment: Assignment, replies: Replies) -> dict[int, StepTable]:
+    """Return the ranks' tables, if each computed its own gradient in the same steps, or else {}."""
+    reports = replies.results.items()
+    tables = {rank: one.steps for rank, one in reports if isinstance(one.steps, StepTable)}
+    if len(tables) < len(assignment.nodes) or assignment.deals or assignment.vote is not None:
+        return {}
+    inputs, *later = assignment.block.steps.values()
+    own = [(node.name, (rank,)) for rank, node in enumerate(assignment.nodes)]
+    dealt_alike = all(other == inputs for other in later)
+    same_shape = len({(len(table), table.terms) for table in tables.values()}) == 1
+    if dealt_alike and same_shape and [(one.name, one.ranks) for one in inputs] == own:
+        return dict(sorted(tables.items()))
+    return {}
+
+
+def _read_tables(
+    assignment: Assignment, tables: Mapping[int, StepTable], rank: int
+) -> Iterator[_RankReports]:
+    """Like `_read_singly`, with one event for all gradients and one for their mean."""
+    inputs = next(iter(assignment.block.steps.values()))
+    names = [gradient.name for gradient in inputs]
+    parts = [gradient.part for gradient in inputs]
+    details: dict[int, dict[int, StepReport]] = defaultdict(dict)
+    for other, table in tables.items():
+        for i, report in table.details.items():
+            details[i][other] = report
+    for i, rows in enumerate(zip(*(table.rows for table in tables.values()), strict=True)):
+        columns = [*zip(*rows, strict=True)]
+        terms = dict(zip(tables[rank].terms, columns[FIRST_TERM:], strict=True))
+        means = {term: sum(values) / len(values) for term, values in terms.items()}
+        each = {"learners": names, "parts": parts, "terms": terms, "busy_s": columns[GRADIENT_S]}
+        mean = {
+            "learner": MEAN,
+            "value": means["total"],
+            "terms": means,
+            "busy_s": sum(columns[GRADIENT_S]) / len(rows),
+        }
+        yield _RankReports(
+            details={rank: tables[rank][i]} | details[i],
+            losses=dict(zip(names, terms["total"], strict=True)),
+            events=[("learner/losses", each), ("learner/loss", mean)],
+            busy_s=min(columns[BUSY_S]),
+        )
 
 
 def _total_losses(
@@ -115,15 +199,14 @@ class ReportReader:
         """Return the steps that a rank finished. `plan` names the all-reduce schedule."""
         typical: BlockReport = replies.results[rank]
         began = replies.arrived_at[rank] - typical.total_s
-        steps = []
-        finished = zip(assignment.block.steps, typical.steps, strict=False)
-        for i, (number, shared) in enumerate(finished):
-            reports = {
-                other: report.steps[i]
-                for other, report in replies.results.items()
-                if i < len(report.steps)
-            }
-            steps.append(self._step(assignment, number, shared, reports, began, plan))
+        if tables := _tables(assignment, replies):
+            by_step = _read_tables(assignment, tables, rank)
+        else:
+            by_step = _read_singly(assignment, replies, rank)
+        steps = [
+            self._step(assignment, number, reports.details[rank], reports, began, plan)
+            for number, reports in zip(assignment.block.steps, by_step, strict=False)
+        ]
         if assignment.vote is not None:  # its duration excludes the gradients
             return Review(steps=steps)
         step_s = (typical.total_s - typical.overhead_s) / len(steps)
@@ -143,7 +226,7 @@ class ReportReader:
         assignment: Assignment,
         number: int,
         shared: StepReport,
-        reports: Mapping[int, StepReport],
+        ranks: _RankReports,
         began: float,
         plan: str,
     ) -> StepResult:
@@ -151,16 +234,13 @@ class ReportReader:
         block = assignment.block
         vote = assignment.vote
         inputs = block.steps[number]
+        reports = ranks.details
         voting = vote is not None or number in assignment.deals
 
         events: list[Event] = []
         if number in assignment.deals:
             events.append(("vote/deal", assignment.deals[number]))
-        if vote is None:
-            losses = _total_losses(inputs, shared, reports)
-            events += _loss_events(assignment, number, reports, losses)
-        else:  # the ballots are in the journal already
-            losses = dict(vote.losses)
+        events += ranks.events
         if shared.lr is not None:
             events.append(("learner/lr", {"value": shared.lr}))
 
@@ -179,7 +259,7 @@ class ReportReader:
             "missing": assignment.missing.get(number, []),
             "used": used,
             "reason": reason,
-            "busy_s": min(report.busy_s for report in reports.values()),  # the others also waited
+            "busy_s": ranks.busy_s,
             "plan": plan,
         }
         if voting:
@@ -193,14 +273,14 @@ class ReportReader:
             makers = {name: name for name in names}
             if not voting:
                 makers = {c.name: assignment.nodes[c.ranks[0]].name for c in inputs}
-            honest = self._honest(number, non_finite, makers, losses)
+            honest = self._honest(number, non_finite, makers, ranks.losses)
             suspects |= {makers[name]: why for name, why in problems.items() if name not in honest}
             if non_finite:
                 event["non_finite"] = non_finite
         return StepResult(
             event=event,
             parts={gradient.name: gradient.part for gradient in inputs},
-            losses=losses,
+            losses=ranks.losses,
             non_finite=bool(non_finite or (vote and vote.spoilt)),
             events=events,
         )

@@ -4,11 +4,15 @@ Their order follows from the counts in `workflow.training.replay.pacing`, so wit
 ratio it is independent of timing. Batches are drawn `replay.prefetch` steps ahead of the learners,
 or further if they train in blocks. While the learners have enough to do, the work for the shards is
 held back, so that more of it shares a call.
+
+The shards of a node share a server, which names a sample only when it first draws it. That is all
+that the ledger needs, as long as every micro-batch is trained on. Otherwise a new *epoch* begins,
+and the steps that were drawn before it are entered from their full manifests.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice, takewhile
@@ -18,15 +22,17 @@ from workflow import stored
 from workflow.errors import BillowError, PayloadLost
 from workflow.fingerprints import UNKNOWN
 from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.moments import merge_all
+from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher
 from workflow.state.ledger import BoxOutcome
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
 from workflow.training.replay.shard_requests import ShardRequests
-from workflow.training.replay.shard_server import BatchManifest
+from workflow.training.replay.shard_server import BatchManifest, join_states
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.types import Array, Batch, Key
@@ -44,13 +50,14 @@ class BatchScheduler:
         driver: The run's shared services.
         pacing: Counts the samples, and the steps that they call for.
         normaliser: Merges the statistics of the inserted samples.
-        start: Starts the shard with a given name.
+        start: Starts the server with a given name, which is that of its first shard.
         prepare: The number of steps that are always drawn ahead.
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
         on_loss: Receives the samples and the loss of each micro-batch that was trained on.
         on_insert: Receives the fingerprints of each iteration's training samples.
-        capacity: See `ShardSupervisor`.
-        checkpointed: See `ShardSupervisor`; it receives the shard's index.
+        capacity: That of a shard; see `ShardSupervisor`.
+        checkpointed: See `ShardSupervisor`; it receives the indices of the server's shards.
+        groups: The shards of each server. By default, each has its own.
 
     Attributes:
         moments: The normalisation statistics of all inserted samples.
@@ -71,7 +78,8 @@ class BatchScheduler:
         on_loss: LossListener | None = None,
         on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
         capacity: int = 0,
-        checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
+        checkpointed: Callable[[Sequence[int]], Mapping[str, Array]] = lambda parts: {},
+        groups: ShardGroups | None = None,
     ) -> None:
         self._executor = driver.executor
         self._ledger = driver.ledger
@@ -92,34 +100,47 @@ class BatchScheduler:
         self._batches_before = 0  # the same at the last insertion
         self._horizon = 0  # steps before this one may be drawn beyond `prepare`
         self._repeats_until = 0  # steps before this one were taken once already
-        self._shards = [
+        self._unused = 0  # how often micro-batches were not trained on
+        self._unentered = False  # the step that was taken last is not wholly in the ledger
+        self._groups = groups or ShardGroups.of(pacing.parts)
+        self._servers = [
             ShardSupervisor(
                 driver,
-                partial(start, f"shard-{part}"),
-                capacity=capacity,
-                checkpointed=partial(checkpointed, part),
+                partial(start, f"shard-{parts[0]}"),
+                capacity=capacity * len(parts),
+                checkpointed=partial(checkpointed, parts),
             )
-            for part in range(pacing.parts)
+            for parts in self._groups.members
         ]
-        self._requests = ShardRequests(driver, self._shards, lambda: self.moments)
-        self._checked = self.shards  # the actors when `redraw_lost` last ran
+        self._requests = ShardRequests(driver, self._groups, self._servers, lambda: self.moments)
+        self._checked = self.servers  # the actors when `redraw_lost` last ran
+
+    @property
+    def servers(self) -> list[ActorHandle]:
+        """The actors that hold the replay shards."""
+        return [server.node for server in self._servers]
 
     @property
     def shards(self) -> list[ActorHandle]:
-        """The actors of the replay shards, by index."""
-        return [shard.node for shard in self._shards]
+        """The server of each replay shard, by index."""
+        group_of = self._groups.group_of
+        return [self._servers[group_of[part]].node for part in range(self.pacing.parts)]
 
     @property
     def step_bytes(self) -> int:
         """The memory that a step's micro-batches take besides the replay buffers, or 0 at first."""
-        manifest = self._requests.latest
-        if manifest is None:
+        draw = self._requests.latest
+        if draw is None:
             return 0
-        size_bytes = manifest.size_bytes
-        if manifest.by_reference:  # a recipe keeps alive only what is evicted while it waits
-            uses = len(manifest.samples) * self.pacing.batches_per_sample
+        size_bytes = draw.size_bytes
+        if draw.by_reference:  # a recipe keeps alive only what is evicted while it waits
+            uses = draw.batch_size * self.pacing.batches_per_sample
             size_bytes = int(size_bytes / max(1.0, uses))
         return size_bytes * self.pacing.parts
+
+    def _epoch(self) -> int:
+        """Return a number that grows whenever a sample may have been named in vain."""
+        return self._unused + sum(server.generation for server in self._servers)
 
     # ------------------------------------------------------------ inserting and drawing
 
@@ -192,22 +213,28 @@ class BatchScheduler:
             for part in prepared.resting & losses[-1].keys():  # it gets them with its next draw
                 later = self.losses.setdefault(known + 1, {})
                 later[part] = losses[-1].pop(part) + later.get(part, [])
-        self._requests.unsent.append(Draw(due, self.moments, losses))
+        in_order = due[0].step >= self._repeats_until
+        epoch = self._epoch() if in_order else None
+        self._requests.unsent.append(Draw(due, self.moments, losses, epoch))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due."""
-        packs: list[tuple[Any, ...]] = []  # each has the samples of one actor, by shard
-        before = [*self.pacing.per_shard]
+        packs: dict[int, list[Any]] = defaultdict(list)
+        shards: dict[int, dict[Key, int]] = defaultdict(dict)
         while ready and self.pacing.owed <= self._batches_made:
             iteration = ready.popleft()
             self._note_pace(iteration, waiting=len(ready))
             self._enter(iteration)
-            if not iteration.held_out:
-                packs += iteration.packs
+            if iteration.held_out:
+                continue
+            for pack in iteration.packs:
+                for group, samples in pack.items():
+                    packs[group].append(samples)
+            for key in iteration.made:
+                shard = iteration.shards[key.box]
+                shards[self._groups.group_of[shard]][key] = shard
         if packs:
-            by_shard = dict(enumerate(zip(*packs, strict=True)))
-            counts = {part: n - before[part] for part, n in enumerate(self.pacing.per_shard)}
-            self._requests.unsent.append(Insertion(by_shard, counts))
+            self._requests.unsent.append(Insertion(dict(packs), dict(shards)))
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
@@ -224,13 +251,13 @@ class BatchScheduler:
     def _enter(self, iteration: InFlightIteration) -> None:
         """Update the ledger, moments and pacing for an iteration before it is inserted."""
         if iteration.held_out:
-            self.held_out.append([samples for pack in iteration.packs for samples in pack])
+            self.held_out.append([samples for pack in iteration.packs for samples in pack.values()])
             for key in iteration.made:
                 self._ledger.end(key, BoxOutcome.HELD_OUT)
             return
         if self._normaliser is not None:
-            for key in sorted(iteration.moments):
-                self.moments = self._normaliser.merge(self.moments, iteration.moments[key])
+            measured = [iteration.moments[key] for key in sorted(iteration.moments)]
+            self.moments = merge_all(self._normaliser, self.moments, measured)
         self._on_insert(iteration.fingerprints.get(key, UNKNOWN) for key in iteration.made)
         shards = [iteration.shards[key.box] for key in iteration.made]
         self.pacing.insert(shards)
@@ -248,7 +275,11 @@ class BatchScheduler:
 
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
-        return self._prepared.popleft() if self.peek(1) else None
+        if not self.peek(1):
+            return None
+        self._unused += self._unentered
+        self._unentered = True
+        return self._prepared.popleft()
 
     @property
     def next_step(self) -> int:
@@ -261,16 +292,24 @@ class BatchScheduler:
 
     def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
         """Enter in the ledger that a step has trained on these of its micro-batches."""
-        recent: list[Key] = []
-        replayed: list[Key] = []
-        for part in parts:
-            manifest = prepared.manifests[part]
-            recent += manifest.samples[: manifest.recent]
-            replayed += manifest.samples[manifest.recent :]
+        used = [*parts]
+        has_all = prepared.batches.keys() <= set(used)
+        self._unentered = not has_all
+        draws = prepared.draws
+        in_epoch = {draw.epoch for draw in draws} == {self._epoch()}
+        if has_all and in_epoch and len(used) == sum(len(draw.filled) for draw in draws):
+            samples = [key for draw in draws for key in draw.new]
+            drawn = sum(draw.drawn for draw in draws)
+            replayed = sum(draw.replayed for draw in draws)
+        else:
+            manifests = [prepared.manifests[part] for part in used]
+            samples = [key for manifest in manifests for key in manifest.samples]
+            drawn = len(samples)
+            replayed = drawn - sum(manifest.recent for manifest in manifests)
         if self.rewound:
-            self._ledger.readmit(recent + replayed)
-        first_used = self._ledger.trained(recent, replayed)
-        return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
+            self._ledger.readmit(samples)
+        first_used = self._ledger.trained_on(samples, drawn=drawn, replayed=replayed)
+        return SampleUse(drawn, replayed, first_used)
 
     @property
     def wants_losses(self) -> bool:
@@ -304,6 +343,7 @@ class BatchScheduler:
         """Continue with a later step, without reducing the steps that the samples call for."""
         self.pacing.extra += step - self.next_step
         self._prepared.clear()
+        self._unused += 1
         self.losses.clear()
         self._batches_made = self._batches_before = step
 
@@ -311,6 +351,7 @@ class BatchScheduler:
         """Take no step until new samples arrive, because replay is empty."""
         self._batches_made = self._batches_before = self.next_step
         self._prepared.clear()
+        self._unused += 1
         self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
 
     # ------------------------------------------------------------ failures
@@ -318,13 +359,14 @@ class BatchScheduler:
     @property
     def rewound(self) -> bool:
         """Whether a shard or the training went back, so that "untrained" may not be final."""
-        return bool(self._repeats_until) or any(shard.rewound for shard in self._shards)
+        return bool(self._repeats_until) or any(server.rewound for server in self._servers)
 
     def repeat(self, steps: Sequence[PreparedStep]) -> None:
         """Queue finished steps again. Those without micro-batches get new ones from replay."""
         if steps:
             self._prepared.extendleft(reversed(steps))
             self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
+            self._unused += 1
             self._horizon = 0
             self.redraw_lost(suspected=True)
 
@@ -338,8 +380,8 @@ class BatchScheduler:
                 self._draw([prepared])
 
     def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
-        """Replace a failed shard."""
-        self._shards[part].lose(node, error)
+        """Replace the failed server of a shard."""
+        self._servers[self._groups.group_of[part]].lose(node, error)
 
     def redraw_lost(self, *, suspected: bool = False) -> None:
         """Draw again the prefetched micro-batches that were lost with their machine.
@@ -347,20 +389,25 @@ class BatchScheduler:
         They are checked after a shard was replaced, or if a loss is `suspected`.
         """
         before = self._checked
-        self._checked = self.shards
+        self._checked = self.servers
         must_discard = self._requests.by_reference  # or a new draw could have lost frames again
-        for part, node in enumerate(self._checked):
-            if not suspected and node is before[part]:
+        for parts, node, earlier in zip(self._groups.members, self._checked, before, strict=True):
+            if not suspected and node is earlier:
                 continue
+            fetch = ItemFetcher(self._executor)
             for prepared in islice(self._prepared, self._in_training, None):
-                if part not in prepared.batches or self._exists(prepared.batches[part]):
+                batches = prepared.batches
+                lost = [p for p in parts if p in batches and not _exists(fetch, batches[p])]
+                if not lost:
                     continue
                 if must_discard:
                     self._requests.discard_lost()
                     must_discard = False
-                del prepared.batches[part]
-                del prepared.manifests[part]
-                self._requests.draw_again(prepared, part)
+                for part in lost:
+                    del prepared.batches[part]
+                    del prepared.manifests[part]
+                self._unused += 1
+                self._requests.draw_again(prepared, lost)
 
     def discard_lost(self) -> None:
         """Remove the samples and micro-batches whose stored frames died with a machine."""
@@ -377,14 +424,6 @@ class BatchScheduler:
         """After `load_state`, remove the samples and micro-batches that lack frames."""
         self._requests.discard_lost(DAMAGED)
         self.redraw_lost(suspected=True)
-
-    def _exists(self, payload: Any) -> bool:
-        """Return whether a micro-batch and all of its frames still exist."""
-        try:
-            batch = self._executor.fetch(payload)
-        except PayloadLost:
-            return False
-        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
 
     # ------------------------------------------------------------ checkpoints
 
@@ -425,10 +464,20 @@ class BatchScheduler:
                 if batch := batches.get(f"{saved['step']}/{part}"):
                     prepared.batches[int(part)] = self._executor.keep(batch)
             self._prepared.append(prepared)
-        for shard, contents in zip(self._shards, shards, strict=True):
-            shard.load_state(contents)
-            shard.rewound = state.get("rewound", False)
+        for server, parts in zip(self._servers, self._groups.members, strict=True):
+            contents = join_states({part: shards[part] for part in parts})
+            server.load_state(contents)
+            server.rewound = state.get("rewound", False)
             self._requests.by_reference |= stored.any_stored(contents)
+
+
+def _exists(fetch: ItemFetcher, payload: Any) -> bool:
+    """Return whether a micro-batch and all of its frames still exist."""
+    try:
+        batch = fetch(payload)
+    except PayloadLost:
+        return False
+    return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
 
 
 def _describe(prepared: PreparedStep) -> dict[str, Any]:

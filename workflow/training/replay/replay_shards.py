@@ -1,8 +1,8 @@
-"""Keep a replay shard running, and give a replacement the contents of the one that died.
+"""Keep a replay server running, and give a replacement the contents of the one that died.
 
-A shard is deterministic, so a snapshot and the calls made since then reproduce it exactly. Both are
-object references, which outlive the actor but not its machine. Without them, the shard goes back to
-the newest checkpoint.
+Its shards are deterministic, so a snapshot and the calls made since then reproduce them exactly.
+Both are object references, which outlive the actor but not its machine. Without them, the shards go
+back to the newest checkpoint.
 """
 
 from __future__ import annotations
@@ -40,13 +40,16 @@ class ShardCall:
 
 
 class ShardSupervisor:
-    """Makes the calls to one replay shard.
+    """Makes the calls to one replay server.
 
     Args:
         driver: The run's shared services.
         start: Starts the actor.
         capacity: Samples between two snapshots. With 0, none are taken.
-        checkpointed: Returns the shard's state in the newest checkpoint, or an empty mapping.
+        checkpointed: Returns the server's state in the newest checkpoint, or an empty mapping.
+
+    Attributes:
+        generation: Counts the restorations. Results from before the last one are ignored.
     """
 
     def __init__(
@@ -67,7 +70,7 @@ class ShardSupervisor:
         self._log: list[ShardCall] = []
         self._samples = self._calls = 0  # since the last snapshot was requested
         self._backlog = 0  # repeated work that precedes new calls
-        self._generation = 0  # results from earlier generations are ignored
+        self.generation = 0
         self._restorable = bool(capacity)  # whether the snapshot and the log are complete
         self._by_reference = False
         self.rewound = False  # whether it ever went back to a checkpoint
@@ -138,7 +141,7 @@ class ShardSupervisor:
         return node
 
     def _restore(self) -> None:
-        self._generation += 1
+        self.generation += 1
         if self._snapshot is not None:
             self._send(
                 ShardCall(
@@ -166,7 +169,7 @@ class ShardSupervisor:
     def _send(self, call: ShardCall) -> None:
         host = self._driver.executor
         future = host.call(self.node, call.method, *call.arguments, payloads=call.payloads)
-        completed = partial(self._completed, self._generation, call, future)
+        completed = partial(self._completed, self.generation, call, future)
         self._backlog += call.take is None and max(1, call.steps)
         allowed_s = self._driver.patience_s + REPEAT_S * self._backlog
         self._driver.dispatcher.expect(future, completed, completed, within_s=allowed_s)
@@ -174,7 +177,7 @@ class ShardSupervisor:
     def _completed(
         self, generation: int, call: ShardCall, future: ActorFuture, result: Any
     ) -> None:
-        if generation != self._generation:
+        if generation != self.generation:
             return
         gone = isinstance(result, PayloadLost)
         if isinstance(result, NodeLost) and not gone:

@@ -1,37 +1,38 @@
-"""Send insertions and draws to the replay shards, record the results, and make up for losses."""
+"""Send insertions and draws to the replay servers, record the results, and make up for losses."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import count, repeat
 from typing import Any
 
 from workflow import stored
-from workflow.errors import BillowError, PayloadLost
+from workflow.errors import BillowError
+from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs, RefItem, SharedArgument, object_exists
 from workflow.stored import LOST
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor
-from workflow.training.replay.shard_server import BatchManifest, FillReport, ShardResult
+from workflow.training.replay.shard_server import FillReport, Served, ServeRequest, StepDraw
 from workflow.training.replay.shard_work import Draw, Insertion, PreparedStep, ShardWork
-from workflow.types import Array, Sample
+from workflow.types import Array, Key, Sample
 
 EVICTED = "evicted from the replay buffer before it was drawn"
 
 
 class ShardRequests:
-    """The calls to all replay shards.
+    """The calls to all replay servers.
 
     Args:
         driver: The run's shared services.
-        shards: By micro-batch.
+        groups: The shards of each server.
+        servers: By group.
         moments: Returns the current statistics, for draws that are repeated.
 
     Attributes:
-        unsent: The work for every shard that `flush` sends in one call.
-        latest: The manifest of the newest micro-batch that has samples.
+        unsent: The work for every shard that `flush` sends in one call per server.
+        latest: The newest draw that has samples.
         by_reference: Whether any sample had stored arrays.
         nodes_lost: The number of machines whose frames were discarded.
     """
@@ -39,14 +40,16 @@ class ShardRequests:
     def __init__(
         self,
         driver: DriverContext,
-        shards: Sequence[ShardSupervisor],
+        groups: ShardGroups,
+        servers: Sequence[ShardSupervisor],
         moments: Callable[[], Mapping[str, Array]],
     ) -> None:
         self._driver = driver
-        self._shards = shards
+        self._groups = groups
+        self._servers = servers
         self._moments = moments
         self.unsent: list[ShardWork] = []
-        self.latest: BatchManifest | None = None
+        self.latest: StepDraw | None = None
         self.by_reference = False
         self.nodes_lost = 0
 
@@ -55,51 +58,61 @@ class ShardRequests:
         work = self.unsent
         self.unsent = []
         if work:
-            self._send(work, range(len(self._shards)))
+            self._send(work, dict(enumerate(self._groups.members)))
 
-    def draw_again(self, prepared: PreparedStep, part: int) -> None:
-        """Replace a micro-batch that was lost."""
+    def draw_again(self, prepared: PreparedStep, parts: Sequence[int]) -> None:
+        """Replace micro-batches of one server that were lost."""
         self.flush()
-        self._send([Draw.again([prepared], self._moments())], [part])
+        group = self._groups.group_of[parts[0]]
+        self._send([Draw.again([prepared], self._moments())], {group: parts})
 
     def discard_lost(self, why: str = LOST) -> None:
         """Have every shard remove the samples whose frames are gone."""
         self.flush()
-        for part, shard in enumerate(self._shards):
-            take = partial(self._discarded, part, why)
-            shard.call(ShardCall(method="discard_lost", arguments=[], take=take))
+        for server in self._servers:
+            take = partial(self._discarded, why)
+            server.call(ShardCall(method="discard_lost", arguments=[], take=take))
 
     # ------------------------------------------------------------ sending
 
-    def _send(self, work: Sequence[ShardWork], parts: Sequence[int]) -> None:
+    def _send(self, work: Sequence[ShardWork], targets: Mapping[int, Sequence[int]]) -> None:
+        """Send work to the shards that `targets` lists by group."""
         draws = [item for item in work if isinstance(item, Draw)]
         insertions = [item for item in work if isinstance(item, Insertion)]
         orders = SharedArgument([item.order() if isinstance(item, Draw) else None for item in work])
         losses = _losses_by_shard(draws)
         steps = sum(len(draw.steps) for draw in draws)
-        for part in parts:
-            samples = [self._samples(insertion, part) for insertion in insertions]
+        for group, parts in targets.items():
+            request = ServeRequest(
+                parts=parts,
+                shards=[insertion.shards.get(group, {}) for insertion in insertions],
+                losses={part: losses[part] for part in parts if part in losses},
+                separate=self.by_reference,
+            )
+            samples = [self._samples(insertion, group) for insertion in insertions]
             call = ShardCall(
                 method="serve",
-                arguments=[orders, losses.get(part, {}), *samples],
-                payloads=1,
-                samples=sum(insertion.counts[part] for insertion in insertions),
+                arguments=[orders, request, *samples],
+                payloads=len(parts) if request.separate else 1,
+                samples=sum(map(len, request.shards)),
                 steps=steps,
-                take=partial(self._served, work, part),
-                lost=partial(self._not_served, work, part),
+                take=partial(self._served, work, parts),
+                lost=partial(self._not_served, work, parts),
             )
-            self._shards[part].call(call)
+            self._servers[group].call(call)
 
-    def _samples(self, insertion: Insertion, part: int) -> ConcatRefs:
-        packs = insertion.packs[part]
+    def _samples(self, insertion: Insertion, group: int) -> ConcatRefs:
+        packs = insertion.packs.get(group, ())
         if self.nodes_lost:
-            packs = [self._intact(part, pack) if isinstance(pack, list) else pack for pack in packs]
+            shards = insertion.shards.get(group, {})
+            packs = [self._intact(one, shards) if isinstance(one, list) else one for one in packs]
         return ConcatRefs(packs)
 
-    def _intact(self, part: int, samples: list[Sample]) -> list[Sample]:
+    def _intact(self, samples: list[Sample], shards: Mapping[Key, int]) -> list[Sample]:
         """Return the samples whose frames were not lost before their insertion."""
         lost = {sample.key for sample in samples if not stored.is_intact(sample.arrays.values())}
-        self._driver.ledger.untrained(sorted(lost), by=f"shard-{part}", why=LOST)
+        for key in sorted(lost):
+            self._driver.ledger.untrained([key], by=f"shard-{shards[key]}", why=LOST)
         return [sample for sample in samples if sample.key not in lost]
 
     # ------------------------------------------------------------ results
@@ -107,68 +120,73 @@ class ShardRequests:
     def _served(
         self,
         work: Sequence[ShardWork],
-        part: int,
-        results: Sequence[ShardResult],
+        parts: Sequence[int],
+        served: Served,
         payloads: Sequence[Any],
     ) -> None:
-        batches = map(RefItem, repeat(payloads[0]), count())
-        for item, result in zip(work, results, strict=True):
-            if isinstance(result, PayloadLost):
-                self._not_served([item], part, result)
-            elif isinstance(result, FillReport):
-                self._filled(part, result)
-            else:
-                assert isinstance(item, Draw)
-                self._drawn(item, part, result, batches)
+        self._filled(served.fills)
+        references = {part: payloads[i % len(payloads)] for i, part in enumerate(parts)}
+        for position, draws in served.draws.items():
+            order = work[position]
+            assert isinstance(order, Draw)
+            for prepared, draw in zip(order.steps, draws, strict=True):
+                prepared.draws.append(draw)
+                prepared.manifests.add(draw)
+                for part in draw.filled:
+                    prepared.batches[part] = RefItem(references[part], (prepared.step, part))
+                if draw.filled:
+                    self.latest = draw
+        for position, part, error in served.lost:
+            self._not_served([work[position]], [part], error)
 
-    def _not_served(self, work: Sequence[ShardWork], part: int, error: BillowError) -> None:
+    def _not_served(
+        self, work: Sequence[ShardWork], parts: Sequence[int], error: BillowError
+    ) -> None:
         """Insert what is left and draw again, after samples or their frames were lost."""
+        group = self._groups.group_of[parts[0]]
         if any(isinstance(item, Insertion) for item in work):
-            self._driver.journal.write("sample/lost", node=f"shard-{part}", why=str(error))
+            self._driver.journal.write("sample/lost", node=f"shard-{parts[0]}", why=str(error))
         else:
             self.discard_lost()
-        again: list[ShardWork] = []
-        for item in work:
-            if isinstance(item, Insertion):
-                left = [
-                    pack for pack in item.packs[part] if object_exists(self._driver.executor, pack)
-                ]
-                if left:
-                    again.append(Insertion({part: left}, {part: 0}))
-            elif part not in item.steps[0].manifests:  # or a replacement was only repeating it
-                again.append(Draw.again(item.steps, self._moments()))
-        if again:
-            self._send(again, [part])
+        left = [self._left(item, group) if isinstance(item, Insertion) else item for item in work]
+        for part in parts:
+            again: list[ShardWork] = []
+            for item in left:
+                if isinstance(item, Insertion):
+                    again += [item] if item.packs[group] else []
+                elif part not in item.steps[0].manifests:  # or a replacement was only repeating it
+                    again.append(Draw.again(item.steps, self._moments()))
+            if again:
+                self._send(again, {group: [part]})
 
-    def _drawn(
-        self, draw: Draw, part: int, manifests: Sequence[BatchManifest], batches: Iterator[Any]
-    ) -> None:
-        for prepared, manifest, batch in zip(draw.steps, manifests, batches, strict=False):
-            prepared.manifests[part] = manifest
-            if manifest.samples:
-                prepared.batches[part] = batch
-        if manifests[-1].samples:
-            self.latest = manifests[-1]
+    def _left(self, insertion: Insertion, group: int) -> Insertion:
+        """Return one server's part of an insertion, without the lists that were lost."""
+        packs = insertion.packs.get(group, ())
+        left = [pack for pack in packs if object_exists(self._driver.executor, pack)]
+        return Insertion({group: left}, insertion.shards)
 
-    def _discarded(self, part: int, why: str, report: FillReport, _: Sequence[Any]) -> None:
-        self._driver.journal.write("sample/lost", node=f"shard-{part}", why=why)
-        report.refused = [(key, why) for key, _ in report.refused]
-        self._filled(part, report)
+    def _discarded(self, why: str, fills: Mapping[int, FillReport], _: Sequence[Any]) -> None:
+        for part, report in fills.items():
+            self._driver.journal.write("sample/lost", node=f"shard-{part}", why=why)
+            report.refused = [(key, why) for key, _ in report.refused]
+        self._filled(fills)
 
-    def _filled(self, part: int, report: FillReport) -> None:
+    def _filled(self, fills: Mapping[int, FillReport]) -> None:
         journal = self._driver.journal
         ledger = self._driver.ledger
-        if report.by_reference:
-            self.by_reference = True
-            self._shards[part].snapshot_often(report.recent + report.reservoir)
-        journal.write(
-            "replay/fill", value=report.reservoir, part=part, now=report.recent, seen=report.seen
-        )
-        if report.ages is not None:
-            journal.write("replay/ages", part=part, **report.ages)
-        ledger.untrained(report.evicted_unseen, by=f"shard-{part}", why=EVICTED)
-        for key, why in report.refused:
-            ledger.untrained([key], by=f"shard-{part}", why=why)
+        for part, report in fills.items():
+            if report.by_reference:
+                self.by_reference = True
+                group = self._groups.group_of[part]
+                held = (report.recent + report.reservoir) * len(self._groups.members[group])
+                self._servers[group].snapshot_often(held)
+            fill = {"value": report.reservoir, "now": report.recent, "seen": report.seen}
+            journal.write("replay/fill", part=part, **fill)
+            if report.ages is not None:
+                journal.write("replay/ages", part=part, **report.ages)
+            ledger.untrained(report.evicted_unseen, by=f"shard-{part}", why=EVICTED)
+            for key, why in report.refused:
+                ledger.untrained([key], by=f"shard-{part}", why=why)
 
 
 def _losses_by_shard(draws: Sequence[Draw]) -> dict[int, dict[int, Sequence[BatchLoss]]]:

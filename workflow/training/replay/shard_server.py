@@ -1,13 +1,15 @@
-"""The actor of a replay shard, and the messages that it exchanges with the driver.
+"""The replay server, which holds the shards of one node, and its messages to and from the driver.
 
-The shard itself is a plug-in (`workflow.protocols.ReplayShard`), whose results are mappings. Its
-actor turns them into these messages, and does several insertions and draws in one call.
+A shard is a plug-in (`workflow.protocols.ReplayShard`), whose results are mappings. The server does
+several insertions and draws on all of its shards in one call, and summarises the results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+import pickle
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from workflow.errors import PayloadLost
@@ -17,16 +19,43 @@ from workflow.types import Array, Key, Sample
 
 @dataclass
 class DrawOrder:
-    """Asks for the micro-batches of consecutive steps, normalised with these statistics."""
+    """Asks for the micro-batches of consecutive steps.
+
+    Attributes:
+        steps: Their numbers.
+        moments: The statistics to normalise them with.
+        resting: See `PreparedStep`; by step.
+        epoch: Within one, the server names each sample only when it is first drawn. With None, it
+            names none.
+    """
 
     steps: range
     moments: Mapping[str, Array]
-    resting: Mapping[int, Set[int]] = field(default_factory=dict)  # see `PreparedStep`; by step
+    resting: Mapping[int, Set[int]] = field(default_factory=dict)
+    epoch: int | None = None
+
+
+@dataclass(kw_only=True)
+class ServeRequest:
+    """What one server needs besides the orders, which are the same for all.
+
+    Attributes:
+        parts: The shards that carry them out.
+        shards: For each insertion, the shard of each sample.
+        losses: Those to learn from before a step is drawn, by shard and step.
+        separate: Whether each shard's micro-batches are a result of their own. A learner would
+            otherwise register the references of all the node's recipes.
+    """
+
+    parts: Sequence[int]
+    shards: Sequence[Mapping[Key, int]] = ()
+    losses: Mapping[int, Mapping[int, Sequence[BatchLoss]]] = field(default_factory=dict)
+    separate: bool = False
 
 
 @dataclass
 class BatchManifest:
-    """What the driver knows of a micro-batch.
+    """The description of a micro-batch.
 
     Attributes:
         samples: Their keys, in the order of the batch; none if the shard was empty.
@@ -107,77 +136,205 @@ class FillReport:
             ages=values.get("ages"),
         )
 
+    def after(self, earlier: FillReport) -> FillReport:
+        """Return one report in place of an earlier one and this."""
+        return replace(
+            self,
+            evicted_unseen=[*earlier.evicted_unseen, *self.evicted_unseen],
+            refused=[*earlier.refused, *self.refused],
+            ages=self.ages or earlier.ages,
+        )
 
-ShardResult = FillReport | list[BatchManifest] | PayloadLost
+
+class StepDraw:
+    """A summary of one server's micro-batches for one step.
+
+    Attributes:
+        parts: The shards that have answered.
+        filled: Those of them that have a micro-batch.
+        drawn: The number of samples in these, with repeats.
+        replayed: How many of them are from a reservoir.
+        new: Those that are drawn for the first time in the `epoch`.
+        epoch: See `DrawOrder`.
+        batch_size: The number of samples in the last micro-batch.
+        size_bytes: See `BatchManifest`, for the same.
+        by_reference: The same.
+    """
+
+    def __init__(self, manifests: Mapping[int, BatchManifest], new: list[Key], epoch: int | None):
+        filled = {part: manifest for part, manifest in manifests.items() if manifest.samples}
+        last = next(reversed(filled.values()), None)
+        self.parts = tuple(manifests)
+        self.filled = tuple(filled)
+        self.drawn = sum(len(manifest.samples) for manifest in filled.values())
+        self.replayed = self.drawn - sum(manifest.recent for manifest in filled.values())
+        self.new = new
+        self.epoch = epoch
+        self.batch_size = len(last.samples) if last else 0
+        self.size_bytes = last.size_bytes if last else 0
+        self.by_reference = bool(last and last.by_reference)
+        self._manifests: Mapping[int, BatchManifest] | bytes = manifests
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the manifests encoded on arrival, because the driver seldom needs them."""
+        return vars(self) | {"_manifests": pickle.dumps(self.manifests())}
+
+    def manifests(self) -> Mapping[int, BatchManifest]:
+        """Return the manifests by shard."""
+        if isinstance(self._manifests, bytes):
+            decoded: Mapping[int, BatchManifest] = pickle.loads(self._manifests)
+            self._manifests = decoded
+        return self._manifests
+
+
+@dataclass
+class Served:
+    """The outcome of a call of `ShardServer.serve`.
+
+    Attributes:
+        draws: One entry per step, by the position of their order.
+        fills: The state of each shard that received samples, and all that it has let go.
+        lost: The position of the order, the shard and the error wherever frames were lost.
+    """
+
+    draws: dict[int, list[StepDraw]] = field(default_factory=dict)
+    fills: dict[int, FillReport] = field(default_factory=dict)
+    lost: list[tuple[int, int, PayloadLost]] = field(default_factory=list)
+
+
+class Batches(dict[tuple[int, int], Any]):
+    """Micro-batches by step and shard. Ray would serialise a plain dictionary item by item."""
+
+
+def join_states(states: Mapping[int, Mapping[str, Array]]) -> dict[str, Array]:
+    """Return the state of a server, given those of its shards by index."""
+    return {f"{part}/{name}": a for part, state in states.items() for name, a in state.items()}
 
 
 class ShardServer:
-    """Holds one replay shard.
+    """Holds the replay shards of one node.
 
     Args:
-        make: The shard's class.
-        arguments: Its keyword arguments.
+        make: The shards' class.
+        arguments: The keyword arguments of each shard, by index.
     """
 
-    def __init__(self, make: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
-        self.shard = make(**arguments)
-        self._part = arguments.get("part")
+    def __init__(
+        self, make: Callable[..., Any], arguments: Mapping[int, Mapping[str, Any]]
+    ) -> None:
+        self.shards = {part: make(**own) for part, own in arguments.items()}
+        self._held = dict.fromkeys(self.shards, 0)  # samples, by shard
+        self._epoch: int | None = None
+        self._named: set[Key] = set()  # in this epoch
 
     def serve(
-        self,
-        orders: Sequence[DrawOrder | None],
-        losses: Mapping[int, Sequence[BatchLoss]],
-        *samples: Sequence[Sample],
-    ) -> tuple[tuple[ShardResult, ...], tuple[Any, ...]]:
+        self, orders: Sequence[DrawOrder | None], request: ServeRequest, *samples: Sequence[Sample]
+    ) -> tuple[Any, ...]:
         """Insert and draw, in the given order.
 
         Args:
             orders: A draw, or None to insert the next of `samples`.
-            losses: Those to learn from before a step is drawn, by step.
+            request: The details for this server.
             *samples: For each insertion.
 
         Returns:
-            One result per order, and the micro-batches of all draws that succeeded.
+            `Served`, followed by the `Batches` of all shards or, if they are separate, of each.
         """
-        results: list[ShardResult] = []
-        batches: list[Any] = []
-        insertions = iter(samples)
-        for order in orders:
-            try:
-                if order is None:
-                    results.append(FillReport.from_mapping(self.shard.insert(next(insertions))))
-                    continue
-                drawn = [self._draw(step, order, losses) for step in order.steps]
-            except PayloadLost as e:
-                results.append(e)
-                continue
-            results.append([BatchManifest.from_mapping(manifest) for manifest, _ in drawn])
-            batches += [batch for _, batch in drawn]
-        return tuple(results), tuple(batches)  # Ray would serialise a list item by item
+        served = Served()
+        together = Batches()
+        batches = {part: Batches() if request.separate else together for part in request.parts}
+        insertions = zip(samples, request.shards, strict=True)
+        for position, order in enumerate(orders):
+            if order is None:
+                lost = self._insert(*next(insertions), request.parts, served.fills)
+            else:
+                served.draws[position], lost = self._draw(order, request, batches)
+            served.lost += [(position, part, error) for part, error in lost.items()]
+        return served, *(batches.values() if request.separate else [together])
 
-    def discard_lost(self) -> FillReport:
-        """Remove the samples whose frames were lost."""
-        return FillReport.from_mapping(self.shard.discard_lost())
+    def discard_lost(self) -> dict[int, FillReport]:
+        """Remove the samples whose frames were lost, and report by shard."""
+        shards = self.shards.items()
+        return {part: FillReport.from_mapping(shard.discard_lost()) for part, shard in shards}
 
-    def state(self) -> Any:
-        """Return the shard's contents as arrays by name."""
-        return self.shard.state()
+    def state(self) -> dict[str, Array]:
+        """Return the shards' contents as arrays named "<shard>/<name>"."""
+        return join_states({part: shard.state() for part, shard in self.shards.items()})
 
-    def search(self, search: Callable[[Mapping[str, Array]], Any]) -> Any:
-        """Return what a function finds in the shard's `state`."""
-        return search(self.shard.state())
+    def search(self, search: Callable[[Mapping[str, Array]], Any], until: int) -> dict[int, Any]:
+        """Return what a function finds in the state of each shard with an index below `until`."""
+        return {part: search(shard.state()) for part, shard in self.shards.items() if part < until}
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a `state`."""
-        self.shard.load_state(state)
+        by_shard: dict[int, dict[str, Array]] = defaultdict(dict)
+        for path, array in state.items():
+            index, _, name = path.partition("/")
+            by_shard[int(index)][name] = array
+        for part, shard in self.shards.items():
+            shard.load_state(by_shard[part])
+        self._named.clear()
 
     def revisit(self, state: Mapping[str, Array]) -> None:
         """Receive an earlier `state`, and do nothing; see `ShardSupervisor.call`."""
 
-    def _draw(self, step: int, order: DrawOrder, losses: Mapping[int, Sequence[BatchLoss]]) -> Any:
-        moments = order.moments
-        if self._part in order.resting.get(step, ()):
+    def _insert(
+        self,
+        samples: Iterable[Sample],
+        shards: Mapping[Key, int],
+        parts: Sequence[int],
+        fills: dict[int, FillReport],
+    ) -> dict[int, PayloadLost]:
+        """Give these shards their samples and update `fills`. Return the errors by shard."""
+        by_shard: dict[int, list[Sample]] = defaultdict(list)
+        for sample in samples:
+            by_shard[shards[sample.key]].append(sample)
+        lost = {}
+        for part in sorted(by_shard.keys() & parts):
+            try:
+                report = FillReport.from_mapping(self.shards[part].insert(by_shard[part]))
+            except PayloadLost as e:
+                lost[part] = e
+                continue
+            fills[part] = report.after(fills[part]) if part in fills else report
+            self._held[part] = report.recent + report.reservoir
+        return lost
+
+    def _draw(
+        self, order: DrawOrder, request: ServeRequest, batches: Mapping[int, Batches]
+    ) -> tuple[list[StepDraw], dict[int, PayloadLost]]:
+        """Add an order's micro-batches to `batches`. Return the summaries, and errors by shard."""
+        manifests: dict[int, dict[int, BatchManifest]] = {step: {} for step in order.steps}
+        lost = {}
+        for part in request.parts:
+            losses = request.losses.get(part, {})
+            try:
+                drawn = {step: self._batch(part, step, order, losses) for step in order.steps}
+            except PayloadLost as e:
+                lost[part] = e
+                continue
+            for step, (manifest, batch) in drawn.items():
+                manifests[step][part] = BatchManifest.from_mapping(manifest)
+                batches[part][step, part] = batch
+        return [self._summary(of_step, order.epoch) for of_step in manifests.values()], lost
+
+    def _batch(
+        self, part: int, step: int, order: DrawOrder, losses: Mapping[int, Sequence[BatchLoss]]
+    ) -> Any:
+        if part in order.resting.get(step, ()):
             return {"rows": []}, None
         if step in losses:  # only shards with a loss-based policy need to take them
-            return self.shard.batch(step, moments, losses[step])
-        return self.shard.batch(step, moments)
+            return self.shards[part].batch(step, order.moments, losses[step])
+        return self.shards[part].batch(step, order.moments)
+
+    def _summary(self, manifests: Mapping[int, BatchManifest], epoch: int | None) -> StepDraw:
+        if epoch is None:
+            return StepDraw(manifests, [], None)
+        # Most of a larger set has been evicted, and naming a sample again does no harm.
+        if epoch != self._epoch or len(self._named) > 2 * sum(self._held.values()):
+            self._epoch = epoch
+            self._named.clear()
+        drawn = (key for manifest in manifests.values() for key in manifest.samples)
+        new = [*dict.fromkeys(key for key in drawn if key not in self._named)]
+        self._named.update(new)
+        return StepDraw(manifests, new, epoch)

@@ -31,7 +31,7 @@ from workflow.errors import CheckpointError, PayloadLost
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, is_ragged, join, split
 from workflow.recipes import RawSamples
-from workflow.runtime.executor import Executor, object_exists
+from workflow.runtime.executor import Executor
 from workflow.score_units import Scoring
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.training.validation.score_scale import ScoreScale
@@ -196,9 +196,16 @@ class HeldOutWindows:
     def collect(self, executor: Executor, iterations: list[list[Any]]) -> None:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
-            packs = [executor.fetch(p) for p in iterations.pop(0) if object_exists(executor, p)]
+            packs = iterations.pop(0)
+            if packs and self._offered % self._stride and not self._members:
+                self._offered += 1  # it becomes no window, so its samples are not needed
+                continue
+            samples: list[Sample] = []
+            for pack in packs:
+                with suppress(PayloadLost):
+                    samples += executor.fetch(pack)
             with suppress(PayloadLost):  # while it was cut
-                self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
+                self.add([sample for sample in samples if stored.is_intact(sample.arrays.values())])
         if not self.by_reference:
             return
         nodes_lost = executor.nodes_lost()

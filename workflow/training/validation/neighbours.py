@@ -5,7 +5,7 @@ Each replay shard searches its own samples, and the driver joins what they find.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -36,6 +36,9 @@ class Neighbours:
     rows: Array
     quantiles: Array
     truth: Array
+
+
+Found = Mapping[int, Neighbours | None]  # by shard
 
 
 @dataclass(frozen=True)
@@ -91,7 +94,7 @@ def neighbour_score(found: Sequence[Neighbours | None]) -> dict[str, float]:
 
 
 class ReplaySearch:
-    """Sends searches to a run's replay shards. One that fails only costs its own samples."""
+    """Sends searches to a run's replay shards. A server that fails only costs its own samples."""
 
     def __init__(
         self, executor: Executor, dispatcher: Dispatcher, shards: Callable[[], list[ActorHandle]]
@@ -103,12 +106,12 @@ class ReplaySearch:
     def start(self, search: NeighbourSearch, take: Callable[[dict[str, float]], None]) -> None:
         """Pass the `neighbour_score` to `take` once all shards have replied."""
         calls = self._calls(search)
-        found: dict[str, Neighbours | None] = {}
+        found: dict[str, Found] = {}
 
-        def collect(name: str, result: Neighbours | Exception | None) -> None:
-            found[name] = None if isinstance(result, Exception) else result
+        def collect(name: str, result: Found | Exception) -> None:
+            found[name] = {} if isinstance(result, Exception) else result
             if len(found) == len(calls):
-                take(neighbour_score([found[name] for name in calls]))
+                take(_score(found.values()))
 
         for name, call in calls.items():
             handle = partial(collect, name)
@@ -116,11 +119,16 @@ class ReplaySearch:
 
     def wait_for(self, search: NeighbourSearch) -> dict[str, float]:
         """Return the `neighbour_score`."""
-        calls = self._calls(search)
-        found = gather_results(self._executor, calls)
-        return neighbour_score([found.get(name) for name in calls])
+        return _score(gather_results(self._executor, self._calls(search)).values())
 
     def _calls(self, search: NeighbourSearch) -> dict[str, ActorFuture]:
         request = self._executor.keep(search)
-        shards = self._shards()[:MAX_SHARDS]
-        return {shard.name: self._executor.call(shard, "search", request) for shard in shards}
+        servers = dict.fromkeys(self._shards()[:MAX_SHARDS])
+        return {
+            one.name: self._executor.call(one, "search", request, MAX_SHARDS) for one in servers
+        }
+
+
+def _score(by_server: Iterable[Found]) -> dict[str, float]:
+    by_shard = {part: one for found in by_server for part, one in found.items()}
+    return neighbour_score([by_shard[part] for part in sorted(by_shard)])

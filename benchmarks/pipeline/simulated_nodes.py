@@ -1,0 +1,242 @@
+"""A cluster of many nodes on one machine, for `many_learners`.
+
+The first node's reader, replay server and relay are processes of their own. Those of the other
+nodes share one process per kind, and so do all learners. The learners compute nothing: they wait
+100 ms per step, and report what the ranks of the collective mean do. The rest is the code of a run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import ray
+
+from learners.peers.collective import MEASURE_EVERY, REPORTERS
+from learners.peers.worker import Worker
+from workflow.averaging import step_table
+from workflow.averaging.blocks import Block, BlockReport, StepReport
+from workflow.averaging.schemes import GroupSpec
+from workflow.runtime import ray_executor, relays
+from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
+
+STEP_S = 0.1
+
+
+class SimulatedLearner:
+    """Answers for one rank. All other calls go to a real learner, which the ranks share."""
+
+    def __init__(self, real: Worker) -> None:
+        self._real = real
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def listen(self, group: GroupSpec, shape: object) -> str:
+        self._rank, self._size = group.rank, group.size
+        return ""
+
+    def connect(self, endpoints: object, *schedule: object) -> None:
+        """Do nothing: no gradient is exchanged."""
+
+    def train(self, block: Block, batches: Sequence[Any], *carried: object) -> BlockReport:
+        reports_all = not self._rank % math.ceil(self._size / REPORTERS)
+        steps = []
+        for i, (step, inputs) in enumerate(block.steps.items(), 1):
+            name, metrics = inputs[self._rank].name, dict[str, Any](norm=1.0)
+            if not step % MEASURE_EVERY:
+                metrics |= {key: {name: 0.5} for key in ("norms", "cosines", "agreement")}
+            report = StepReport(
+                losses={name: ({"total": 1 / (1 + step)}, STEP_S)},
+                totals=[1 / (1 + step)] * len(inputs) if reports_all else (),
+                metrics=metrics,
+                lr=0.01,
+                ended_s=i * STEP_S,
+            )
+            steps.append(report)
+        seconds, weights = len(steps) * STEP_S, self._real.digest() if block.hashed else ""
+        return BlockReport(
+            steps=step_table.tabulate(steps) if self._size > step_table.MANY_RANKS else steps,
+            weights=weights,
+            total_s=seconds,
+            working_s=seconds,
+        )
+
+
+class Host:
+    """One process for many actors of a kind."""
+
+    def __init__(self) -> None:
+        self._actors: dict[str, Any] = {}
+
+    def start(self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
+        self._actors[name] = ray_executor._Actor(factory, arguments)
+        return self.about(name)
+
+    def about(self, name: str, *tokens: Any) -> Any:
+        return self._actors[name].about()
+
+    def invoke(self, name: str, order: tuple[Any, ...], *payloads: Any) -> Any:
+        method, _, *rest = order  # a poll that waited would hold up the other actors
+        return self._actors[name].invoke((method, 0.0, *rest), *payloads)
+
+
+class LearnerHost:
+    """The same for the learners, which finish a block together once its steps' time has passed."""
+
+    def __init__(self) -> None:
+        self._host = Host()
+        self._learner: Any = None
+        self._ends_at: dict[int, float] = {}  # by the number of blocks before it
+        self._blocks = Counter[str]()  # that each learner has received
+
+    async def start(
+        self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
+    ) -> Any:
+        self._learner = self._learner or factory(**arguments)
+        return self._host.start(name, SimulatedLearner, {"real": self._learner})
+
+    async def about(self, name: str, *tokens: Any) -> Any:
+        await self._finish_blocks(name)
+        return self._host.about(name)
+
+    async def invoke(self, name: str, *arguments: Any) -> Any:
+        result = self._host.invoke(name, *arguments)
+        if isinstance(result, BlockReport):
+            before = self._blocks[name]
+            begins_at = max(time.monotonic(), self._ends_at.get(before - 1, 0.0))
+            self._ends_at.setdefault(before, begins_at + result.total_s)
+            self._blocks[name] += 1
+        await self._finish_blocks(name)
+        return result
+
+    async def _finish_blocks(self, name: str) -> None:
+        await asyncio.sleep(self._ends_at.get(self._blocks[name] - 1, 0.0) - time.monotonic())
+
+
+class RelayHost:
+    """The same for relays."""
+
+    def __init__(self) -> None:
+        self._relays: dict[str, relays.Relay] = {}
+
+    def ready(self, name: str) -> int:
+        self._relays[name] = relays.Relay()
+        return os.getpid()
+
+    def forward(self, name: str, *arguments: Any) -> Any:
+        return self._relays[name].forward(*arguments)
+
+
+@dataclass(frozen=True)
+class Method:
+    """A method of a host, as seen through one of its actors."""
+
+    method: Any
+    name: str
+
+    def options(self, **options: Any) -> Method:
+        return Method(self.method.options(**options), self.name)
+
+    def remote(self, *arguments: Any) -> Any:
+        return self.method.remote(self.name, *arguments)
+
+
+def _member(host: Any, name: str, *methods: str) -> SimpleNamespace:
+    return SimpleNamespace(**{method: Method(getattr(host, method), name) for method in methods})
+
+
+class CountingRelays(relays.Relays):
+    """Counts each request to a relay as a call with two results."""
+
+    def __init__(self, start: Callable[[str], Any], counts: Counter[str]) -> None:
+        super().__init__(start)
+        self._counts = counts
+
+    def send(self, *arguments: Any, **options: Any) -> list[relays.RelayedCall]:
+        self._counts.update(calls=1, objects=2)
+        return super().send(*arguments, **options)
+
+    def _busy(self, nodes: Any) -> set[ActorHandle]:
+        busy = super()._busy(nodes)
+        self._counts.update(calls=len(busy), objects=len(busy))  # for their tokens
+        return busy
+
+
+class SimulatedNodes(ray_executor.RayExecutor):
+    """Deals actors to `nodes` nodes in turn, as on a cluster.
+
+    Attributes:
+        counts: The driver's "calls", and the "objects" that they return.
+        first_node: The process IDs of the first node's actors, by kind.
+    """
+
+    def __init__(self, nodes: int) -> None:
+        super().__init__(address=None, object_store_mb=2048, cpus={}, gpus={})
+        self.counts = Counter[str]()
+        self.first_node: dict[str, int] = {}
+        self._size = nodes
+        self._hosts = {kind: _start(Host) for kind in ("transform", "shard")}
+        self._hosts["learner"] = _start(LearnerHost, max_concurrency=10_000)
+        self._relay_hosts = [
+            _start(RelayHost, max_concurrency=relays.THREADS * count) for count in (1, nodes)
+        ]
+        self._relays = CountingRelays(self._start_relay, self.counts)
+
+    def _start_relay(self, node_id: str) -> Any:
+        relay = _member(self._relay_hosts[node_id != "0"], node_id, "ready", "forward")
+        if node_id == "0":
+            self.first_node["relay"] = ray.get(relay.ready.remote())
+        return relay
+
+    def _planned_node(self, shard: int) -> str:
+        return str(shard % self._size)
+
+    def _note_node(self, actor: ActorHandle, node_id: str) -> None:
+        if actor.kind == "learner":
+            self._node_ids[actor] = str(actor_index(actor.name) % self._size)
+
+    def start(
+        self,
+        name: str,
+        kind: str,
+        factory: Callable[..., Any],
+        arguments: Mapping[str, Any],
+        **options: Any,
+    ) -> tuple[ActorHandle, ActorFuture]:
+        host = self._hosts.get(kind)
+        if host is None or name in ("transform-0", "shard-0"):
+            return super().start(name, kind, factory, arguments, **options)
+        node = ActorHandle(name=name, kind=kind, engine=_member(host, name, "invoke", "about"))
+        reference = host.start.remote(name, factory, dict(arguments))
+        return node, ActorFuture(node=node, method="start", reference=reference, payloads=())
+
+    def about(self, node: ActorHandle) -> ActorFuture:
+        self.counts.update(calls=1, objects=1)
+        return super().about(node)
+
+    def call(self, node: ActorHandle, method: str, *arguments: Any, **options: Any) -> ActorFuture:
+        self.counts.update(calls=1, objects=1 + options.get("payloads", 0))
+        if node.name in ("transform-0", "shard-0") and node.pid is not None:
+            self.first_node[node.kind] = node.pid
+        return super().call(node, method, *arguments, **options)
+
+    def keep(self, value: Any) -> Any:
+        self.counts.update(objects=1)
+        return super().keep(value)
+
+    def kill(self, node: ActorHandle) -> None:
+        if not isinstance(node.engine, SimpleNamespace):
+            super().kill(node)
+
+
+def _start(host: type, **options: Any) -> Any:
+    actor_class: Any = ray.remote(host)
+    return actor_class.options(num_cpus=0, **options).remote()
