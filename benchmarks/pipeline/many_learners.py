@@ -67,10 +67,10 @@ class Measured(BaseException):
 
 
 class MeasuredRun(Run):
-    nodes: int
+    case: Case
 
     def _make_executor(self) -> Executor:
-        self.cluster = SimulatedNodes(self.nodes)
+        self.cluster = SimulatedNodes(self.case.nodes, self.case.nodes * self.case.boxes)
         return self.cluster
 
 
@@ -129,7 +129,7 @@ def measure(case: Case, *, rounds: int) -> dict[str, float]:
         (folder / "c.yaml").write_text(json.dumps(config(folder / "data.bp5", case)))
         plan, place = load_plan(folder / "c.yaml"), make_run_folder(folder / "run", "")
         run = MeasuredRun(plan, place, inline=False, on_turn=mark)
-        run.nodes = case.nodes
+        run.case = case
         try:
             reason = run.go()["reason"]
         except Measured:

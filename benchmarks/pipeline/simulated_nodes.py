@@ -1,8 +1,11 @@
 """A cluster of many nodes on one machine, for `many_learners`.
 
 The first node's reader, replay server and relay are processes of their own. Those of the other
-nodes share one process per kind, and so do all learners. The learners compute nothing: they wait
-100 ms per step, and report what the ranks of the collective mean do. The rest is the code of a run.
+nodes share one process per kind, and so do all learners. The learners compute nothing, and
+report what the ranks of the collective mean do in steps of 100 ms. The rest is the code of a run.
+
+Two cores cannot do the work of many nodes in real time. The learners then wait for longer than they
+report, so that the data keeps up with them as it would on a cluster.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from workflow.runtime import ray_executor, relays
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
 
 STEP_S = 0.1
+REAL_TIME_BOXES = 80  # per output; more take longer than its steps
 
 
 class SimulatedLearner:
@@ -91,7 +95,8 @@ class Host:
 class LearnerHost:
     """The same for the learners, which finish a block together once its steps' time has passed."""
 
-    def __init__(self) -> None:
+    def __init__(self, slowdown: float) -> None:
+        self._slowdown = slowdown
         self._host = Host()
         self._learner: Any = None
         self._ends_at: dict[int, float] = {}  # by the number of blocks before it
@@ -112,7 +117,7 @@ class LearnerHost:
         if isinstance(result, BlockReport):
             before = self._blocks[name]
             begins_at = max(time.monotonic(), self._ends_at.get(before - 1, 0.0))
-            self._ends_at.setdefault(before, begins_at + result.total_s)
+            self._ends_at.setdefault(before, begins_at + self._slowdown * result.total_s)
             self._blocks[name] += 1
         await self._finish_blocks(name)
         return result
@@ -171,20 +176,21 @@ class CountingRelays(relays.Relays):
 
 
 class SimulatedNodes(ray_executor.RayExecutor):
-    """Deals actors to `nodes` nodes in turn, as on a cluster.
+    """Deals actors to `nodes` nodes in turn, as on a cluster. An output has so many `boxes`.
 
     Attributes:
         counts: The driver's "calls", and the "objects" that they return.
         first_node: The process IDs of the first node's actors, by kind.
     """
 
-    def __init__(self, nodes: int) -> None:
-        super().__init__(address=None, object_store_mb=2048, cpus={}, gpus={})
+    def __init__(self, nodes: int, boxes: int) -> None:
+        super().__init__(address=None, object_store_mb=512, cpus={}, gpus={})
         self.counts = Counter[str]()
         self.first_node: dict[str, int] = {}
         self._size = nodes
+        slowdown = max(1.0, boxes / REAL_TIME_BOXES)
         self._hosts = {kind: _start(Host) for kind in ("transform", "shard")}
-        self._hosts["learner"] = _start(LearnerHost, max_concurrency=10_000)
+        self._hosts["learner"] = _start(LearnerHost, slowdown, max_concurrency=10_000)
         self._relay_hosts = [
             _start(RelayHost, max_concurrency=relays.THREADS * count) for count in (1, nodes)
         ]
@@ -237,6 +243,6 @@ class SimulatedNodes(ray_executor.RayExecutor):
             super().kill(node)
 
 
-def _start(host: type, **options: Any) -> Any:
+def _start(host: type, *arguments: Any, **options: Any) -> Any:
     actor_class: Any = ray.remote(host)
-    return actor_class.options(num_cpus=0, **options).remote()
+    return actor_class.options(num_cpus=0, **options).remote(*arguments)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
-from workflow.ingest.messages import Pack, SampleResult, TransformRequest
+from workflow.ingest.messages import BoxLayout, Pack, SampleResult, TransformRequest
 from workflow.ingest.mover import Moves
 from workflow.ingest.ordered import OrderedResult
 from workflow.ingest.partition import ShardGroups
@@ -78,7 +78,7 @@ class InFlightIteration:
         shards = {box.index: self.shards[box.index] for box in boxes}
         return TransformRequest(
             iteration=self.number,
-            boxes=boxes,
+            boxes=BoxLayout(boxes),
             shards=shards,
             groups=groups.holding(shards.values()) or [0],
             held_out=bool(self.held_out),

@@ -36,7 +36,7 @@ DECODED_LAYOUTS = 32  # more than the iterations by which readers can be apart
 
 
 class BoxLayout(tuple[Box, ...]):
-    """The boxes of an iteration. Every reader reports them, but the driver decodes them once."""
+    """Boxes that a receiver decodes only once, however many readers or iterations have them."""
 
     @cached_property
     def _encoded(self) -> bytes:

@@ -36,10 +36,9 @@ class OutcomeLog:
 
     def transformed(self, key: Key) -> None:
         """Record that a box was read and gave a sample."""
-        self._ledger.received(key)
+        self._ledger.sampled(key)
         self.received += 1
         self.samples += 1
-        self._ledger.transformed(key)
 
     def dropped(self, dropped: Sequence[Dropped]) -> None:
         """Record boxes for which a reader or the time window returned no sample."""

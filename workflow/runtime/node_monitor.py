@@ -24,7 +24,7 @@ from workflow.runtime.ray_private.fork_server import SERVER_MODULE
 from workflow.runtime.ray_private.worker_logs import WorkerLogs
 from workflow.runtime.store_reserve import StoreReserve
 from workflow.utils.limits import files_advice
-from workflow.utils.processes import is_alive, parse_start_time, stat_path, state_code
+from workflow.utils.processes import is_alive, stat_path, state_code
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class NodeMonitor:
         self._suspended: Counter[str] = Counter()
         self._processes: dict[str, psutil.Process] = {}
         self._options: dict[str, str] = {}  # of the raylet
-        self._stat: int | None = None
+        self._statm: int | None = None
         self._reserve: StoreReserve | None = None
         self._workers: WorkerLogs | None = None
         self._failed_starts: deque[str] = deque(maxlen=1)
@@ -69,9 +69,10 @@ class NodeMonitor:
 
     def raylet_dead(self) -> bool:
         """Return whether the raylet has ended. This takes microseconds."""
-        if self._stat is not None and not self._raylet_dead:
+        if self._statm is not None and not self._raylet_dead:
             try:
-                self._raylet_dead = not parse_start_time(os.pread(self._stat, 1024, 0).decode())
+                # A process that has exited has no memory. `stat` would add up all its threads.
+                self._raylet_dead = os.pread(self._statm, 2, 0) == b"0 "
             except ProcessLookupError:
                 self._raylet_dead = True
             if self._raylet_dead:
@@ -84,7 +85,7 @@ class NodeMonitor:
 
     def check(self) -> None:
         """Look for a problem now."""
-        if self._stat is not None and self.problem is None:
+        if self._statm is not None and self.problem is None:
             with suppress(psutil.Error, OSError):  # the next check names a process that just ended
                 self.note(self._dead_process() or self._exhausted())
 
@@ -103,9 +104,9 @@ class NodeMonitor:
         """Stop checking."""
         self._over.set()
         self._thread.join()
-        stat, self._stat = self._stat, None
-        if stat is not None:
-            os.close(stat)
+        statm, self._statm = self._statm, None
+        if statm is not None:
+            os.close(statm)
 
     def _find(self, raylet_socket: str) -> None:
         raylets = (p for p in psutil.process_iter(["name"]) if p.info["name"] == RAYLET)
@@ -116,7 +117,7 @@ class NodeMonitor:
         self._processes[RAYLET] = raylet
         self._options = dict(word.partition("=")[::2] for word in raylet.cmdline())
         self._reserve = StoreReserve(raylet.pid)
-        self._stat = os.open(stat_path(raylet.pid), os.O_RDONLY)
+        self._statm = os.open(stat_path(raylet.pid).with_name("statm"), os.O_RDONLY)
         for child in [*raylet.children(), *(_forks() if self._own else ())]:
             command = " ".join(_command(child))
             self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
@@ -132,7 +133,7 @@ class NodeMonitor:
 
     def _watch(self) -> None:
         spill, warned = Path(self._options.get("--fallback_directory", "")), False
-        while self._stat is not None and not self._over.wait(EVERY_S):
+        while self._statm is not None and not self._over.wait(EVERY_S):
             self.check()
             self._check_starts()
             if self._own and not (warned or self.problem) and has_spilled(spill):

@@ -357,6 +357,11 @@ class Ledger:
         entry = self.entries.edit(key)
         entry.produced = entry.received = True
 
+    def sampled(self, key: Key) -> None:
+        """Record that a box was received and transformed."""
+        entry = self.entries.edit(key)
+        entry.produced = entry.received = entry.transformed = True
+
     def transformed(self, key: Key, *, kept: bool = True) -> None:
         self.entries.edit(key).transformed = kept
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.errors import PayloadLost
 from workflow.protocols import BatchLoss
+from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
 
 
@@ -202,10 +203,6 @@ class Served:
     lost: list[tuple[int, int, PayloadLost]] = field(default_factory=list)
 
 
-class Batches(dict[tuple[int, int], Any]):
-    """Micro-batches by step and shard. Ray would serialise a plain dictionary item by item."""
-
-
 def join_states(states: Mapping[int, Mapping[str, Array]]) -> dict[str, Array]:
     """Return the state of a server, given those of its shards by index."""
     return {f"{part}/{name}": a for part, state in states.items() for name, a in state.items()}
@@ -315,7 +312,8 @@ class ShardServer:
                 continue
             for step, (manifest, batch) in drawn.items():
                 manifests[step][part] = BatchManifest.from_mapping(manifest)
-                batches[part][step, part] = batch
+                if manifests[step][part].samples:
+                    batches[part].add(step, part, batch)
         return [self._summary(of_step, order.epoch) for of_step in manifests.values()], lost
 
     def _batch(

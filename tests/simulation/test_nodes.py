@@ -1,0 +1,116 @@
+"""The driver's traffic depends on the number of nodes, and a run's results do not."""
+
+import pickle
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.simulation.cluster import SimulatedCluster
+from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
+from workflow.averaging import step_table
+from workflow.state.step_log import read_step_log
+from workflow.training.replay.batch_scheduler import BatchScheduler
+from workflow.training.replay.batches import Batches
+from workflow.training.replay.shard_server import StepDraw
+from workflow.types import Batch
+
+
+def schedule(shards, **changes):
+    work = (
+        "source.producer.last=11",
+        f"source.producer.count={shards}",
+        f"replay.micro_batches={shards}",
+        "replay.batches_per_sample=2",
+    )
+    settings = ("learners.count=4", "transforms.count=2", COLLECTIVE)
+    return replace(Schedule(0, "mean", work, settings, (), 0.02, 1e-4, 2**10, nodes=2), **changes)
+
+
+def run(schedule, folder):
+    folder.mkdir()
+    summary, events = execute(schedule, folder)
+    assert (summary["status"], summary["ledger_closed"]) == ("ended", True), summary["reason"]
+    return summary, events
+
+
+def test_twice_the_shards_and_boxes_on_a_node_return_no_more_objects(tmp_path, monkeypatch):
+    objects, call = Counter(), SimulatedCluster.call
+
+    def counted(cluster, node, method, *arguments, payloads=0, **options):
+        if method in ("transform", "serve"):
+            objects[node.name] = max(objects[node.name], payloads)
+        return call(cluster, node, method, *arguments, payloads=payloads, **options)
+
+    monkeypatch.setattr(SimulatedCluster, "call", counted)
+    for shards in (4, 8):
+        objects.clear()
+        run(schedule(shards), tmp_path / str(shards))
+        assert objects == dict.fromkeys(["transform-0", "transform-1", "shard-0", "shard-1"], 1)
+
+
+def test_the_driver_reads_no_manifest_between_checkpoints(tmp_path, monkeypatch):
+    monkeypatch.setattr(StepDraw, "manifests", lambda draw: pytest.fail("it read the manifests"))
+    summary, _ = run(schedule(4), tmp_path / "run")
+    assert summary["ledger"]["drawn"] == summary["training_steps"] * 4 * 2
+
+
+ALL_DIE = tuple(Fault(5, 0.0, f"learner-{i}", None) for i in range(4))
+
+
+@pytest.mark.parametrize(
+    "faults", [(), (Fault(5, 0.0, "shard-2", None),), ALL_DIE], ids=["none", "server", "learners"]
+)
+def test_summaries_give_the_ledger_and_the_weights_of_full_manifests(tmp_path, monkeypatch, faults):
+    summarised, _ = run(schedule(4, faults=faults), tmp_path / "summarised")
+    assert summarised["restarts"] == len(faults)
+    epochs = iter(range(10**9))
+    monkeypatch.setattr(BatchScheduler, "_epoch", lambda feed: next(epochs))
+    full, _ = run(schedule(4, nodes=0), tmp_path / "full")
+    assert summarised["ledger"] == full["ledger"]
+    assert summarised["weights_digest"] == full["weights_digest"]
+
+
+def test_a_large_group_journals_the_same_losses_in_columns(tmp_path, monkeypatch):
+    faults = (Fault(9, 0.0, "learner-1", None),)
+    singly, events = run(schedule(4), tmp_path / "singly")
+    losses = [e for e in events if e["event"] == "learner/loss"]
+    expected = {(e["step"], e["part"]): e["value"] for e in losses}
+
+    monkeypatch.setattr(step_table, "MANY_RANKS", 3)
+    tabled, events = run(schedule(4, faults=faults), tmp_path / "tabled")
+    assert (tabled["weights_digest"], tabled["ledger"]) == (
+        singly["weights_digest"],
+        singly["ledger"],
+    )
+    found, means = {}, {}
+    for event in events:
+        if event["event"] == "learner/losses":
+            keys = [(event["step"], part) for part in event["parts"]]
+            found |= zip(keys, event["terms"]["total"], strict=True)
+        elif event["event"] == "learner/loss" and event["learner"] == "mean":
+            means[event["step"]] = event["value"]
+        elif event["event"] == "learner/loss":  # while the learner was missing
+            found[event["step"], event["part"]] = event["value"]
+    assert found == expected
+    assert len(means) >= 5
+    for step, mean in means.items():
+        assert mean == pytest.approx(np.mean([expected[step, part] for part in range(4)]))
+    logs = [read_step_log(tmp_path / name / "run") for name in ("singly", "tabled")]
+    assert logs[0].parts == logs[1].parts
+
+
+def test_a_learner_decodes_only_its_own_micro_batches_and_copies_no_large_one():
+    batches = Batches()
+    for part in range(2):
+        arrays = {"x": np.full(2**12, part)}
+        batches.add(
+            7, part, Batch(step=7, part=part, arrays=arrays, sample_keys=(), from_now=0, seed=0)
+        )
+    buffers = []
+    received = pickle.loads(
+        pickle.dumps(batches, 5, buffer_callback=buffers.append), buffers=buffers
+    )
+    assert np.shares_memory(received[7, 1].arrays["x"], batches[7, 1].arrays["x"])
+    assert [isinstance(own, dict) for own in received._by_shard.values()] == [False, True]
