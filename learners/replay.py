@@ -11,6 +11,7 @@ recipes that the learner completes; see `workflow.stored`.
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -42,6 +43,7 @@ from workflow.types import Array, Batch, Key, Sample
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
+DEFERRED_BYTES = 2**18  # of a batch; a smaller one is normalised in less time than a call takes
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its samples
 
 
@@ -65,6 +67,7 @@ class Shard:
         digests: Whether to include the batch digest in each manifest.
         ragged: Whether samples may differ in size and type; see `workflow.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
+        defers: Whether large batches of copied samples are recipes too, which learners normalise.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Shard:
         digests: bool = False,
         ragged: bool = False,
         sampler: Sampler | None = None,
+        defers: bool = False,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
@@ -110,6 +114,7 @@ class Shard:
         self._fraction = replayed
         self._ragged = ragged
         self._sampler = sampler
+        self._defers = defers and not digests and normaliser is not None
         self._keep = keep
         self._draw = draw
         self._evict = evict
@@ -342,9 +347,10 @@ class Shard:
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
         names = self._names if len(slots) else ()
         store = self._store
+        is_raw = self._sampler is None and self._stays_raw(len(slots))
         if self._sampler is not None and store is not None and len(slots):
             arrays = self._sampler(store.stacked(slots), moments, rng)
-        elif isinstance(store, ReferenceStore):
+        elif store is not None and (is_raw or isinstance(store, ReferenceStore)):
             arrays = store.stacked(slots)
         else:
             arrays = {name: self._stacked(name, slots, moments) for name in names}
@@ -368,15 +374,24 @@ class Shard:
             "from_now": from_now,
             "bytes": sum(array.nbytes for array in arrays.values()),
         }
-        if isinstance(store, ReferenceStore) and self._sampler is None:
+        if is_raw:
             raw = RawSamples(arrays, self._normaliser, moments)
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
+            if not isinstance(store, ReferenceStore):
+                return manifest, recipe
             if store.by_reference and not self._digests:
                 return manifest | {"by_reference": True}, recipe
             batch = recipe.gather()
         if self._digests:
             manifest["digest"] = batch.digest
         return manifest, batch
+
+    def _stays_raw(self, rows: int) -> bool:
+        """Return whether a batch of so many samples is made through a recipe."""
+        if not isinstance(self._store, SampleStore):
+            return self._store is not None
+        values = rows * sum(map(math.prod, self._store.shapes.values()))
+        return self._defers and 4 * values >= DEFERRED_BYTES
 
     def batches(
         self, first: int, moments: Mapping[str, Array], losses: Sequence[Sequence[BatchLoss]]

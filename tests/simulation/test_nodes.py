@@ -7,9 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from learners import replay
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
 from workflow.averaging import step_table
+from workflow.recipes import BatchRecipe
 from workflow.state.step_log import read_step_log
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.batches import Batches
@@ -23,6 +25,7 @@ def schedule(shards, **changes):
         f"source.producer.count={shards}",
         f"replay.micro_batches={shards}",
         "replay.batches_per_sample=2",
+        "transforms.normaliser={use: 'transforms.normalise:RunningNormaliser'}",
     )
     settings = ("learners.count=4", "transforms.count=2", COLLECTIVE)
     return replace(Schedule(0, "mean", work, settings, (), 0.02, 1e-4, 2**10, nodes=2), **changes)
@@ -114,3 +117,13 @@ def test_a_learner_decodes_only_its_own_micro_batches_and_copies_no_large_one():
     )
     assert np.shares_memory(received[7, 1].arrays["x"], batches[7, 1].arrays["x"])
     assert [isinstance(own, dict) for own in received._by_shard.values()] == [False, True]
+
+
+def test_learners_normalise_large_batches_to_the_same_weights(tmp_path, monkeypatch):
+    plain, _ = run(schedule(4), tmp_path / "plain")
+    gathered, gather = [], BatchRecipe.gather
+    monkeypatch.setattr(replay, "DEFERRED_BYTES", 1)
+    monkeypatch.setattr(BatchRecipe, "gather", lambda *a: gathered.append(a) or gather(*a))
+    deferred, _ = run(schedule(4), tmp_path / "deferred")
+    assert len(gathered) >= 4 * deferred["training_steps"]
+    assert deferred["weights_digest"] == plain["weights_digest"]

@@ -324,7 +324,7 @@ class FaultConfig(ConfigSection):
     at_step: StepsOrZero = Field(description="Training step at which the signal is sent.")
     actor: Name = Field(
         description="Target, such as `learner-1`, `transform-0`, `shard-0`, `reducer`, `producer` "
-        "or `recorder`."
+        "or `recorder`. The shards of a node share a process, and fail together."
     )
     signal: Literal["KILL", "STOP"] = Field(
         "KILL", description="`KILL` terminates the process; `STOP` suspends it."
@@ -368,7 +368,7 @@ class ClusterConfig(ConfigSection):
     cpus: dict[Kind, Devices] = Field(
         {},
         description="CPUs reserved per actor, by kind: `transform`, `partner`, `shard`, `learner` "
-        "or `reducer`.",
+        "or `reducer`. A node's replay server reserves the sum for its shards.",
     )
     gpus: dict[Kind, Devices] = Field(
         {},

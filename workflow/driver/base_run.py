@@ -24,7 +24,7 @@ from workflow.cell_weights import CellWeights
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.snapshot import SnapshotWriter
-from workflow.driver.factory import ActorFactory, stores_frames
+from workflow.driver.factory import ActorFactory, group_shards, stores_frames
 from workflow.driver.ingest import build_ingest
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.monitoring.caches import CacheStarter
@@ -35,7 +35,6 @@ from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.ingest import chain as chains
-from workflow.ingest.partition import ShardGroups
 from workflow.ingest.trained_chain import may_augment
 from workflow.model_abilities import ModelAttributes
 from workflow.monitor.memory import MemorySampler
@@ -280,7 +279,7 @@ class BaseRun(ABC):
         self.executor = executor
         self.dispatcher = Dispatcher(executor)
         self.restarts.machines_lost = executor.nodes_lost
-        groups = ShardGroups(executor.group_shards(config.parts))
+        groups = group_shards(executor, plan)
         actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder, groups)
         driver = DriverContext(
             executor=executor,

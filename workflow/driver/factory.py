@@ -6,6 +6,7 @@ stream.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -43,6 +44,12 @@ def stores_frames(plan: Plan) -> bool:
     """Return whether large frames travel by reference. Users' replay shards receive values."""
     chosen, built_in = (plugins.load(use, "replay.use") for use in (plan.config.replay.use, SHARD))
     return chosen is built_in and packing.may_store(plan.chain)
+
+
+def group_shards(executor: Executor, plan: Plan) -> ShardGroups:
+    """Give the shards of a node one server, unless each needs a core to cut out subgraphs."""
+    parts = plan.config.parts
+    return ShardGroups.of(parts) if plan.sampler else ShardGroups(executor.group_shards(parts))
 
 
 class ActorFactory:
@@ -125,8 +132,15 @@ class ActorFactory:
         """Start the server of the replay shard with this name."""
         parts = self.groups.members[self.groups.group_of[actor_index(name)]]
         arguments = {part: self._shard_arguments(part) for part in parts}
+        if len(parts) > 1 and not self.inline:
+            arguments = {part: self._for_shared_process(own) for part, own in arguments.items()}
         server = {"make": self._plan.shard, "arguments": arguments}
         return self._executor.start(name, "shard", ShardServer, server)
+
+    def _for_shared_process(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Give a shard its own policies, and keep it from using up the process's one core."""
+        is_built_in = self._plan.shard is plugins.load(SHARD, "replay.use")
+        return copy.deepcopy(dict(arguments)) | ({"defers": True} if is_built_in else {})
 
     def _shard_arguments(self, part: int) -> dict[str, Any]:
         replay = self._config.replay
