@@ -348,11 +348,6 @@ def _dead_nodes() -> int:
     return sum(not node["Alive"] for node in ray.nodes())  # type: ignore[no-untyped-call]
 
 
-def _reservable(amount: float) -> float:
-    """Round down an amount above 1, of which Ray reserves only whole numbers."""
-    return math.floor(amount + 1e-9) if amount > 1 else amount
-
-
 def required_gpus(share: float, nodes: int) -> float:
     """Return the GPUs needed by `nodes` actors that each reserve `share` GPUs."""
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
@@ -592,8 +587,8 @@ class RayExecutor:
         tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
         shares = len(self._groups.get(name, [name]))  # a replay server reserves for each shard
         actor = self._actor_class.options(
-            num_cpus=_reservable(self._cpus.get(kind, 0) * shares),
-            num_gpus=_reservable(self._gpus.get(kind, 0) * shares),
+            num_cpus=self._cpus.get(kind, 0) * shares,
+            num_gpus=self._gpus.get(kind, 0),
             max_restarts=0,
             max_task_retries=0,
             runtime_env=tuned if kind in READERS else None,

@@ -6,6 +6,7 @@
         average.safetensors     with learners.ema, the averaged parameters
         moments.safetensors     the normalisation statistics that the weights were trained with
         resume.safetensors      replay, prefetched batches, held-out samples, ledger, reducer
+        replay-N.safetensors    those of its arrays that the node of replay shard N wrote
         resume.json             counters and stream position; see the driver's `resume`
         frames.json, frames/    those of its arrays that are stored frames; see `frame_files`
         checkpoint.json         step, digest, plug-ins, the size and CRC-32 of each other file
@@ -22,7 +23,7 @@ import logging
 import os
 import shutil
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -38,7 +39,7 @@ from safetensors.numpy import load_file
 from workflow.errors import CheckpointError
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
-from workflow.stored import is_stored
+from workflow.stored import Source, is_stored
 from workflow.types import Array
 from workflow.utils.files import save_arrays
 
@@ -54,13 +55,13 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # 8 packs the frames of each replay shard into a few files; 9 adds the data's contract, the
 # self-check, digests of the user's code, and the run's rules; 10 adds the schedule's position and
 # the parameters that were frozen or unfrozen, and admits optimizer state that is nested or not
-# finite.
+# finite, and replay files by node.
 FORMAT = 10
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`
 AVERAGE = "average/"  # starts the keys of averaged parameters in a learner's state
-MOMENTS, RESUME = "moments", "resume"
+MOMENTS, RESUME, REPLAY = "moments", "resume", "replay"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
 REGULAR_BEST = "regular_best"  # `BEST` before the extra comparison of a run that was stopped
@@ -73,11 +74,21 @@ class OnlyWeightsSaved(CheckpointError):
 
 
 @dataclass(frozen=True, kw_only=True)
+class NodeReplay:
+    """The state of a replay server, of about `size_bytes`, for the node of `shard` to write."""
+
+    shard: int
+    state: Source
+    size_bytes: int
+
+
+@dataclass(frozen=True, kw_only=True)
 class ResumeState:
     """The state needed to resume a run, besides weights, optimizer and moments."""
 
     arrays: Mapping[str, Array] = field(default_factory=dict)
     plain: Mapping[str, Any] = field(default_factory=dict)  # JSON-compatible
+    on_nodes: Sequence[NodeReplay] = ()  # once written, they are read as part of `arrays`
 
 
 def write_checkpoint(
@@ -102,7 +113,7 @@ def write_checkpoint(
         keep: Number of recent checkpoints to retain. The last good one and the best are as well.
         rest: The state needed for resuming, if any, or a function that collects it once the weights
             are on disk. If `facts` has INCOMPLETE, only its arrays are written.
-        run_tasks: Runs each replay shard's work on the stored frames of `rest`.
+        run_tasks: Runs each replay shard's work on the stored frames and the `on_nodes` of `rest`.
 
     Raises:
         OnlyWeightsSaved: `rest` could not be collected or written.
@@ -255,7 +266,28 @@ def _write_rest(
         (torn / frame_files.INDEX).write_text(_json(frame_files.make_index(large, locations)))
     new = sorted({*torn.iterdir()} - before)
     _on_disk(*new)
-    return {file.name: _size_and_sum(file) for file in new if file.is_file()}, checked
+    files = {file.name: _size_and_sum(file) for file in new if file.is_file()}
+    tasks = [
+        frame_writer.ShardTask(
+            shard=part.shard,
+            work=partial(_write_replay, torn.absolute(), part),
+            size_bytes=part.size_bytes,
+        )
+        for part in rest.on_nodes
+    ]
+    for written in run_tasks(tasks) if tasks else ():
+        files |= written
+    return files, checked
+
+
+def _write_replay(torn: Path, part: NodeReplay) -> frame_files.Files:
+    """Write the file of one replay server, and return its entry for checkpoint.json."""
+    torn.stat()  # a node that cannot see the folder must leave the work to the driver
+    (state,) = part.state.fetch([part.state])
+    file = torn / f"{REPLAY}-{part.shard}.safetensors"
+    _save({f"{REPLAY}/{name}": array for name, array in state.items()}, file)
+    _on_disk(file)
+    return {file.name: _size_and_sum(file)}
 
 
 def _save(arrays: Mapping[str, Array], file: Path) -> None:
@@ -308,8 +340,8 @@ def _written(folder: Path) -> list[Path]:
 def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dict[str, Any]]:
     """Return a checkpoint's (state, moments, metadata); raise CheckpointError if invalid."""
     facts = read_metadata(path)
-    kinds = [name.partition(".")[0] for name in facts["files"] if name.endswith(".safetensors")]
-    loaded = {kind: _arrays(path, kind, facts) for kind in kinds if kind != RESUME}
+    kinds = [kind for kind in _kinds(facts) if not _is_for_resuming(kind)]
+    loaded = {kind: _arrays(path, kind, facts) for kind in kinds}
     moments = loaded.pop(MOMENTS, {})
     state = {f"{kind}/{name}": a for kind, arrays in loaded.items() for name, a in arrays.items()}
     return state, moments, facts
@@ -329,7 +361,19 @@ def read_resume_state(path: Path) -> ResumeState:
 
 def _resume_arrays(path: Path, facts: Mapping[str, Any]) -> dict[str, Array]:
     frames = _from_index(path, facts, partial(frame_files.read_frames, path))
-    return _arrays(path, RESUME, facts) | frames
+    arrays: dict[str, Array] = {}
+    for kind in dict.fromkeys([RESUME, *filter(_is_for_resuming, _kinds(facts))]):
+        arrays |= _arrays(path, kind, facts)
+    return arrays | frames
+
+
+def _kinds(facts: Mapping[str, Any]) -> list[str]:
+    """Return the names of a checkpoint's files of arrays, without their suffix."""
+    return [name.partition(".")[0] for name in facts["files"] if name.endswith(".safetensors")]
+
+
+def _is_for_resuming(kind: str) -> bool:
+    return kind == RESUME or kind.startswith(f"{REPLAY}-")
 
 
 def frame_locations(path: Path, facts: Mapping[str, Any]) -> dict[str, frame_files.Location]:

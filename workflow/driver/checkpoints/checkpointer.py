@@ -18,7 +18,7 @@ import time
 from collections.abc import Mapping
 from concurrent.futures import wait
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,6 +40,7 @@ from workflow.state.checkpoint import (
     BEST,
     INCOMPLETE,
     REGULAR_BEST,
+    NodeReplay,
     OnlyWeightsSaved,
     ResumeState,
     checkpoint_path,
@@ -53,6 +54,7 @@ from workflow.types import Array
 log = logging.getLogger(__name__)
 
 WRITE_S = 0.2  # longest wait for a write between two passes of the loop, if training waits for it
+NODE_BYTES = 2**22  # of copied samples in a replay server; the driver writes less itself
 DIGEST = "digest"  # in `waiting`, until the majority's digest is known
 
 
@@ -67,6 +69,7 @@ class RunSnapshot(DataSnapshot):
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
     interim: bool = False  # the run stops between two of its regular comparisons
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
+    server_bytes: int = 0  # see `_copied_bytes_per_server`
     source: str = ""  # the learner that supplies the weights
     digest: str = ""  # see `WeightAgreement.request_digest`
 
@@ -264,6 +267,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
+            server_bytes=_copied_bytes_per_server(run),
             facts=describe_data(run),
             losses=divergence.request_losses(run, source.node),
             check=self._request_check(source.node),
@@ -403,8 +407,28 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             return self.best.ranking, e
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
-        arrays = snapshot.arrays(ItemFetcher(self._run.executor))
-        return ResumeState(arrays=arrays, plain=snapshot.plain)
+        executor = self._run.executor
+        on_nodes = []
+        if snapshot.server_bytes >= NODE_BYTES and len(snapshot.replay) > 1:
+            on_nodes = [
+                NodeReplay(
+                    shard=shard, state=executor.share(state), size_bytes=snapshot.server_bytes
+                )
+                for shard, state in snapshot.replay.items()
+            ]
+            snapshot = replace(snapshot, replay={})
+        arrays = snapshot.arrays(ItemFetcher(executor))
+        return ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
+
+
+def _copied_bytes_per_server(run: RunContext) -> int:
+    """Estimate the size of a replay server's samples, or return 0 if it has references."""
+    if run.feed.by_reference:
+        return 0
+    replay = run.config.replay
+    inserted = max(1, run.feed.pacing.samples)
+    held = min(inserted, run.config.parts * (replay.recent + replay.reservoir))
+    return run.ledger.bytes.kept * held // inserted // len(run.feed.servers)
 
 
 def request_state(run: RunContext, learner: ActorHandle) -> ActorFuture:

@@ -3,7 +3,7 @@
 The driver copies its counters, ledger, stream position and validation samples at once, and requests
 the state of the replay shards. Actors execute calls in order, so their states refer to the same
 moment although the run continues. A background thread writes the files, except those of stored
-frames, which are written on the nodes of the replay shards; see
+frames and of large replay buffers, which are written on the nodes of the replay shards; see
 `workflow.driver.checkpoints.shard_io`.
 
 When a checkpoint is due, the shards receive no new calls until their pending ones complete. This
@@ -18,7 +18,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,7 +29,7 @@ from workflow.driver.context import DataContext
 from workflow.errors import BillowError
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
 from workflow.state.checkpoint import encode_json
 from workflow.state.ledger import LedgerTable
 from workflow.types import Array, Batch
@@ -47,7 +47,7 @@ class DataSnapshot:
     """The data of a run at one moment. Its object references may still be pending."""
 
     step: int
-    replay: Sequence[Any]  # references to the states of the replay servers
+    replay: Mapping[int, Any]  # references to the replay servers' states, by their first shard
     batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
     moments: Mapping[str, Array]
     ledger: Mapping[str, Array]
@@ -61,7 +61,8 @@ class DataSnapshot:
     def arrays(self, fetch: Callable[[Any], Any]) -> dict[str, Array]:
         """Resolve the references with `fetch`, and return all arrays under their stored names."""
         groups = {name: fetch(state) for name, state in self.nodes.items()}
-        groups["replay"] = {name: a for state in self.replay for name, a in fetch(state).items()}
+        servers = map(fetch, self.replay.values())
+        groups["replay"] = {name: array for state in servers for name, array in state.items()}
         for name, batch in self.batches.items():
             groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
         groups["held_out"] = self.held_out
@@ -174,7 +175,9 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         servers = run.feed.servers
         data = DataSnapshot(
             step=run.training.steps,
-            replay=[run.executor.call(server, "state").reference for server in servers],
+            replay={
+                actor_index(one.name): run.executor.call(one, "state").reference for one in servers
+            },
             batches=run.feed.batches(),
             moments=run.feed.moments,
             ledger=self._ledger.of(run.ledger),

@@ -127,6 +127,11 @@ class BatchScheduler:
         return [self._servers[group_of[part]].node for part in range(self.pacing.parts)]
 
     @property
+    def by_reference(self) -> bool:
+        """Whether any shard has held references to stored frames."""
+        return self._requests.by_reference
+
+    @property
     def step_bytes(self) -> int:
         """The memory that a step's micro-batches take besides the replay buffers, or 0 at first."""
         draw = self._requests.latest
