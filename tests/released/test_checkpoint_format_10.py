@@ -1,4 +1,4 @@
-"""A checkpoint of format 10, with the position of its schedule and a parameter that was frozen."""
+"""A checkpoint of format 10, with its schedule's position, a frozen parameter and files by node."""
 
 import tarfile
 from pathlib import Path
@@ -20,6 +20,7 @@ def test_the_run_goes_on_without_repeating_its_schedule(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     before, _, facts = read_checkpoint(list_checkpoints(Path("run"))[0])
     assert (facts["format"], before["optimizer/toggled"].tolist()) == (10, [0, 1])
+    assert "replay-1.safetensors" in facts["files"]
 
     get_lr, epochs = ExponentialLR.get_lr, []
     monkeypatch.setattr(ExponentialLR, "get_lr", lambda s: epochs.append(s.last_epoch) or get_lr(s))

@@ -48,7 +48,7 @@ def names(folder):
     [
         (Shard, "batch", DataError, 15),
         (RunningNormaliser, "merge", RuntimeError, 9),
-        (Ledger, "trained", RuntimeError, 7),  # between an update and its count
+        (Ledger, "trained_on", RuntimeError, 7),  # between an update and its count
     ],
 )
 def test_half_changed_state_costs_neither_the_weights_nor_an_exact_resume(

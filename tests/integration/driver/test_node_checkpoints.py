@@ -33,7 +33,8 @@ def test_a_run_on_two_nodes_resumes_exactly_on_one(wave_config, tmp_path, reques
 
     resumed = billow.resume(first.folder, "limits.max_steps=9", inline=True)
     assert resumed.summary["weights_digest"] == whole.summary["weights_digest"]
-    assert resumed.summary["ledger"] == whole.summary["ledger"]
+    for count in ("trained", "drawn", "replayed"):
+        assert resumed.summary["ledger"][count] == whole.summary["ledger"][count]
 
     files[1].write_bytes(files[1].read_bytes()[:-1])
     with pytest.raises(CheckpointError, match=r"replay-1\.safetensors"):

@@ -188,6 +188,7 @@ def test_each_frame_is_moved_to_a_shard_before_replay_receives_it(train, monkeyp
     reference = train(*CASES[case], name="reference")
     monkeypatch.setattr(InlineExecutor, "share", lambda host, payload: Movable(payload))
     monkeypatch.setattr(InlineExecutor, "move", move)
+    monkeypatch.setattr(InlineExecutor, "group_shards", lambda host, count: [[0], [1]])
     monkeypatch.setattr(InlineExecutor, "result", result)
     monkeypatch.setattr(Shard, "insert", insert)
     assert outcome(train(*CASES[case]).summary) == outcome(reference.summary)
