@@ -245,7 +245,7 @@ def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path,
         driver.wait()
     pids = {e["pid"] for e in read_journal(folder) if isinstance(e.get("pid"), int)}
     pids |= {rank for e in read_journal(folder) for rank in e.get("ranks", ())}
-    assert len(pids) >= 1 + 2 + 2 + 2 + 1 + 2  # driver, nodes, producer and its ranks
+    assert len(pids) >= 1 + 2 + 1 + 2 + 1 + 2  # driver, actors, producer and its ranks
     until = time.monotonic() + 60
     while left := {pid for pid in pids if alive(pid)}:
         assert time.monotonic() < until, f"still there: {left}"

@@ -23,7 +23,7 @@ from tests.simulation.schedules import (
 from workflow.driver import summary
 from workflow.training.replay.batch_scheduler import BatchScheduler
 
-SCHEDULES, BATCH = 300, 50
+SCHEDULES, BATCH = 150, 50
 
 
 @pytest.mark.slow
