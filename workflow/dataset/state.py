@@ -21,7 +21,6 @@ from workflow.driver.checkpoints.snapshot import (
     DataSnapshot,
     SnapshotWriter,
     batch_to_arrays,
-    with_prefixes,
 )
 from workflow.driver.context import DataContext
 from workflow.driver.planning.plan import Plan
@@ -29,6 +28,7 @@ from workflow.errors import BillowError, CheckpointError
 from workflow.runtime.executor import ItemFetcher
 from workflow.state.checkpoint import FOLDER, ResumeState, list_checkpoints, write_checkpoint
 from workflow.types import Array
+from workflow.utils.prefixes import with_prefixes
 
 
 @dataclass(frozen=True)

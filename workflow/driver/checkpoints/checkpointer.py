@@ -28,7 +28,7 @@ from safetensors import SafetensorError
 from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints import divergence, resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
-from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter, with_prefixes
+from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter
 from workflow.driver.checkpoints.storage import Storage
 from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
@@ -50,6 +50,7 @@ from workflow.state.checkpoint import (
 from workflow.state.frame_writer import run_here
 from workflow.training.membership.weight_agreement import DISPUTED
 from workflow.types import Array
+from workflow.utils.prefixes import with_prefixes
 
 log = logging.getLogger(__name__)
 

@@ -57,9 +57,9 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
-from workflow.training.replay.shard_server import join_states
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
+from workflow.utils.prefixes import with_prefixes
 
 log = logging.getLogger(__name__)
 
@@ -566,7 +566,7 @@ def newest_replay_state(executor: Executor, folder: Path, parts: Sequence[int]) 
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
             continue
-        state = join_states({part: arrays_with_prefix(saved, f"replay/{part}") for part in parts})
+        state = with_prefixes({part: arrays_with_prefix(saved, f"replay/{part}") for part in parts})
         state = ShardIO(executor).load(state, shard=parts[0])
         if not _count_lost(stored.pieces_in(state.values())):
             return state

@@ -33,6 +33,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
 from workflow.state.checkpoint import encode_json
 from workflow.state.ledger import LedgerTable
 from workflow.types import Array, Batch
+from workflow.utils.prefixes import with_prefixes
 from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
@@ -235,15 +236,6 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         until = dispatcher.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
         while self._snapshot is not None and dispatcher.now() < until:
             dispatcher.turn(TURN_S)
-
-
-def with_prefixes(groups: Mapping[str, Mapping[str, Array]]) -> dict[str, Array]:
-    """Return the arrays of all groups, each named "group/array"."""
-    return {
-        f"{group}/{name}": array
-        for group, arrays in groups.items()
-        for name, array in arrays.items()
-    }
 
 
 def data_state(run: DataContext) -> dict[str, Any]:

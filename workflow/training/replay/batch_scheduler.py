@@ -32,10 +32,11 @@ from workflow.state.ledger import BoxOutcome
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
 from workflow.training.replay.shard_requests import ShardRequests
-from workflow.training.replay.shard_server import BatchManifest, join_states
+from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.types import Array, Batch, Key
+from workflow.utils.prefixes import with_prefixes
 
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
 OPTIONAL_QUEUE = 4  # times `prepare`: the longest queue that may get a step which is not due
@@ -470,7 +471,7 @@ class BatchScheduler:
                     prepared.batches[int(part)] = self._executor.keep(batch)
             self._prepared.append(prepared)
         for server, parts in zip(self._servers, self._groups.members, strict=True):
-            contents = join_states({part: shards[part] for part in parts})
+            contents = with_prefixes({part: shards[part] for part in parts})
             server.load_state(contents)
             server.rewound = state.get("rewound", False)
             self._requests.by_reference |= stored.any_stored(contents)

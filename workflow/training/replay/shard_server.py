@@ -16,6 +16,7 @@ from workflow.errors import PayloadLost
 from workflow.protocols import BatchLoss
 from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
+from workflow.utils.prefixes import with_prefixes
 
 
 @dataclass
@@ -203,11 +204,6 @@ class Served:
     lost: list[tuple[int, int, PayloadLost]] = field(default_factory=list)
 
 
-def join_states(states: Mapping[int, Mapping[str, Array]]) -> dict[str, Array]:
-    """Return the state of a server, given those of its shards by index."""
-    return {f"{part}/{name}": a for part, state in states.items() for name, a in state.items()}
-
-
 class ShardServer:
     """Holds the replay shards of one node.
 
@@ -256,7 +252,7 @@ class ShardServer:
 
     def state(self) -> dict[str, Array]:
         """Return the shards' contents as arrays named "<shard>/<name>"."""
-        return join_states({part: shard.state() for part, shard in self.shards.items()})
+        return with_prefixes({part: shard.state() for part, shard in self.shards.items()})
 
     def search(self, search: Callable[[Mapping[str, Array]], Any], until: int) -> dict[int, Any]:
         """Return what a function finds in the state of each shard with an index below `until`."""
