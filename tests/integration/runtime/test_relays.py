@@ -5,6 +5,7 @@ import signal
 import time
 
 import pytest
+import ray
 
 from workflow.errors import NodeLost
 from workflow.runtime.executor import RefList, SharedArgument, call_each
@@ -86,3 +87,14 @@ def test_order_errors_and_faults(cluster):
     with pytest.raises(NodeLost, match="learner-0"):
         executor.result(calls[0])
     assert [executor.result(call)[-1] for call in calls[1:]] == ["h"] * 3
+
+
+def test_the_calls_of_a_dead_relay_fail_and_later_ones_bypass_it(cluster):
+    executor, nodes = cluster
+    calls = note(executor, nodes, "a", 1.0)
+    ray.kill(calls[0].relay.actor)
+    for call in completed(executor, calls, 4):
+        with pytest.raises(NodeLost):
+            executor.result(call)
+    later = call_each(executor, "note", [(node, ["b"]) for node in nodes])
+    assert [executor.result(call)[-1] for call in later] == ["b"] * 4
