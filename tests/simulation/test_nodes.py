@@ -68,8 +68,8 @@ ALL_DIE = tuple(Fault(5, 0.0, f"learner-{i}", None) for i in range(4))
 def test_summaries_give_the_ledger_and_the_weights_of_full_manifests(tmp_path, monkeypatch, faults):
     summarised, _ = run(schedule(4, faults=faults), tmp_path / "summarised")
     assert summarised["restarts"] == len(faults)
-    epochs = iter(range(10**9))
-    monkeypatch.setattr(BatchScheduler, "_epoch", lambda feed: next(epochs))
+    periods = iter(range(10**9))
+    monkeypatch.setattr(BatchScheduler, "_period", lambda feed: next(periods))
     full, _ = run(schedule(4, nodes=0), tmp_path / "full")
     assert summarised["ledger"] == full["ledger"]
     assert summarised["weights_digest"] == full["weights_digest"]

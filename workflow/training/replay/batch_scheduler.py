@@ -6,7 +6,7 @@ or further if they train in blocks. While the learners have enough to do, the wo
 held back, so that more of it shares a call.
 
 The shards of a node share a server, which names a sample only when it first draws it. That is all
-that the ledger needs, as long as every micro-batch is trained on. Otherwise a new *epoch* begins,
+that the ledger needs, as long as every micro-batch is trained on. Otherwise a new *period* begins,
 and the steps that were drawn before it are entered from their full manifests.
 """
 
@@ -144,7 +144,7 @@ class BatchScheduler:
             size_bytes = int(size_bytes / max(1.0, uses))
         return size_bytes * self.pacing.parts
 
-    def _epoch(self) -> int:
+    def _period(self) -> int:
         """Return a number that grows whenever a sample may have been named in vain."""
         return self._unused + sum(server.generation for server in self._servers)
 
@@ -220,8 +220,8 @@ class BatchScheduler:
                 later = self.losses.setdefault(known + 1, {})
                 later[part] = losses[-1].pop(part) + later.get(part, [])
         in_order = due[0].step >= self._repeats_until
-        epoch = self._epoch() if in_order else None
-        self._requests.unsent.append(Draw(due, self.moments, losses, epoch))
+        period = self._period() if in_order else None
+        self._requests.unsent.append(Draw(due, self.moments, losses, period))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due."""
@@ -302,8 +302,8 @@ class BatchScheduler:
         has_all = prepared.batches.keys() <= set(used)
         self._unentered = not has_all
         draws = prepared.draws
-        in_epoch = {draw.epoch for draw in draws} == {self._epoch()}
-        if has_all and in_epoch and len(used) == sum(len(draw.filled) for draw in draws):
+        in_period = {draw.period for draw in draws} == {self._period()}
+        if has_all and in_period and len(used) == sum(len(draw.filled) for draw in draws):
             samples = [key for draw in draws for key in draw.new]
             drawn = sum(draw.drawn for draw in draws)
             replayed = sum(draw.replayed for draw in draws)

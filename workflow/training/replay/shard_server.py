@@ -27,14 +27,14 @@ class DrawOrder:
         steps: Their numbers.
         moments: The statistics to normalise them with.
         resting: See `PreparedStep`; by step.
-        epoch: Within one, the server names each sample only when it is first drawn. With None, it
+        period: Within one, the server names each sample only when it is first drawn. With None, it
             names none.
     """
 
     steps: range
     moments: Mapping[str, Array]
     resting: Mapping[int, Set[int]] = field(default_factory=dict)
-    epoch: int | None = None
+    period: int | None = None
 
 
 @dataclass(kw_only=True)
@@ -156,14 +156,14 @@ class StepDraw:
         filled: Those of them that have a micro-batch.
         drawn: The number of samples in these, with repeats.
         replayed: How many of them are from a reservoir.
-        new: Those that are drawn for the first time in the `epoch`.
-        epoch: See `DrawOrder`.
+        new: Those that are drawn for the first time in the `period`.
+        period: See `DrawOrder`.
         batch_size: The number of samples in the last micro-batch.
         size_bytes: See `BatchManifest`, for the same.
         by_reference: The same.
     """
 
-    def __init__(self, manifests: Mapping[int, BatchManifest], new: list[Key], epoch: int | None):
+    def __init__(self, manifests: Mapping[int, BatchManifest], new: list[Key], period: int | None):
         filled = {part: manifest for part, manifest in manifests.items() if manifest.samples}
         last = next(reversed(filled.values()), None)
         self.parts = tuple(manifests)
@@ -171,7 +171,7 @@ class StepDraw:
         self.drawn = sum(len(manifest.samples) for manifest in filled.values())
         self.replayed = self.drawn - sum(manifest.recent for manifest in filled.values())
         self.new = new
-        self.epoch = epoch
+        self.period = period
         self.batch_size = len(last.samples) if last else 0
         self.size_bytes = last.size_bytes if last else 0
         self.by_reference = bool(last and last.by_reference)
@@ -217,8 +217,8 @@ class ShardServer:
     ) -> None:
         self.shards = {part: make(**own) for part, own in arguments.items()}
         self._held = dict.fromkeys(self.shards, 0)  # samples, by shard
-        self._epoch: int | None = None
-        self._named: set[Key] = set()  # in this epoch
+        self._period: int | None = None
+        self._named: set[Key] = set()  # in this period
 
     def serve(
         self, orders: Sequence[DrawOrder | None], request: ServeRequest, *samples: Sequence[Sample]
@@ -310,7 +310,7 @@ class ShardServer:
                 manifests[step][part] = BatchManifest.from_mapping(manifest)
                 if manifests[step][part].samples:
                     batches[part].add(step, part, batch)
-        return [self._summary(of_step, order.epoch) for of_step in manifests.values()], lost
+        return [self._summary(of_step, order.period) for of_step in manifests.values()], lost
 
     def _batch(
         self, part: int, step: int, order: DrawOrder, losses: Mapping[int, Sequence[BatchLoss]]
@@ -321,14 +321,14 @@ class ShardServer:
             return self.shards[part].batch(step, order.moments, losses[step])
         return self.shards[part].batch(step, order.moments)
 
-    def _summary(self, manifests: Mapping[int, BatchManifest], epoch: int | None) -> StepDraw:
-        if epoch is None:
+    def _summary(self, manifests: Mapping[int, BatchManifest], period: int | None) -> StepDraw:
+        if period is None:
             return StepDraw(manifests, [], None)
         # Most of a larger set has been evicted, and naming a sample again does no harm.
-        if epoch != self._epoch or len(self._named) > 2 * sum(self._held.values()):
-            self._epoch = epoch
+        if period != self._period or len(self._named) > 2 * sum(self._held.values()):
+            self._period = period
             self._named.clear()
         drawn = (key for manifest in manifests.values() for key in manifest.samples)
         new = [*dict.fromkeys(key for key in drawn if key not in self._named)]
         self._named.update(new)
-        return StepDraw(manifests, new, epoch)
+        return StepDraw(manifests, new, period)

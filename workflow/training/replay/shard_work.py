@@ -74,13 +74,13 @@ class Draw:
     steps: Sequence[PreparedStep]
     moments: Mapping[str, Array]
     losses: Sequence[Mapping[int, Sequence[BatchLoss]]]  # by step and shard
-    epoch: int | None = None  # see `DrawOrder`
+    period: int | None = None  # see `DrawOrder`
 
     def order(self) -> DrawOrder:
         """Return its entry for `ShardServer.serve`."""
         first = self.steps[0].step
         resting = {prepared.step: prepared.resting for prepared in self.steps if prepared.resting}
-        return DrawOrder(range(first, first + len(self.steps)), self.moments, resting, self.epoch)
+        return DrawOrder(range(first, first + len(self.steps)), self.moments, resting, self.period)
 
     @classmethod
     def again(cls, steps: Sequence[PreparedStep], moments: Mapping[str, Array]) -> Draw:
