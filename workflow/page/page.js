@@ -380,6 +380,15 @@ function logTicks(plot, _, low, high) {
   return ticks.filter((tick) => tick <= high);
 }
 
+// Return ticks at whole seconds of local time. uPlot's own lie outside a range that starts just before a second.
+function timeTicks(_, __, low, high, wanted) {
+  const step = Math.ceil(wanted);
+  const zone = 60 * new Date(1000 * low).getTimezoneOffset();
+  const ticks = [];
+  for (let at = step * Math.ceil((low - zone) / step) + zone; at <= high; at += step) ticks.push(at);
+  return ticks;
+}
+
 function options(chart, payload, width, log) {
   const { lanes, marks } = payload;
   const axis = { font: FONT, labelFont: FONT, stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line"), width: 1 } };
@@ -418,7 +427,7 @@ function options(chart, payload, width, log) {
     },
     axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
       space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => splits.map((at) => payload.x === "time"
-      ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : "") }, { ...axis, ...upright }],
+      ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : ""), ...(payload.x === "time" && { splits: timeTicks }) }, { ...axis, ...upright }],
     series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {
       const { left, width: wide } = plot.select;

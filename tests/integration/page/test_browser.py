@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from itertools import combinations
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -236,6 +237,22 @@ def test_no_label_is_clipped(tab, tmp_path, width):
         too_wide = "all => all.filter((one) => one.scrollWidth > one.clientWidth + 1).length"
         assert tab.locator("html, figcaption, .u-legend").evaluate_all(too_wide) == 0
     assert tab.said == []
+
+
+@pytest.mark.parametrize("start", [1.7e9 + 0.25, 1.7e9 + 0.9997])  # uPlot rounds the second one up
+def test_a_short_time_axis_names_each_second_once(tab, tmp_path, monkeypatch, start):
+    tab.add_init_script(RECORD_TEXTS)
+    tab.set_viewport_size({"width": 1366, "height": 768})
+    monkeypatch.setattr("workflow.state.journal.time", SimpleNamespace(time=lambda: start))
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        journal.write("learner/join", learner="learner-0")
+        journal.write("run/end", value="ended")
+        open_unfolded(tab, url)
+        until(lambda: tab.evaluate("since >= 2 && !asking"))
+        lanes = tab.locator("canvas").evaluate_all("all => all.map((one) => one.texts ?? [])")
+        [texts] = [texts for texts in lanes if "learner-0" in dict(texts)]
+        second = time.strftime("%H:%M:%S", time.localtime(1.7e9 + 1))
+        assert [text for text in texts if ":" in text[0]] == [[second, True]]
 
 
 def test_incidents_appear_as_text(tab, tmp_path):
