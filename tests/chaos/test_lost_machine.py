@@ -3,6 +3,7 @@
 Here two of Ray's nodes on one machine, each with an object store of its own.
 """
 
+import signal
 import subprocess
 import sys
 import time
@@ -14,10 +15,14 @@ from ray.cluster_utils import Cluster
 import workflow
 from benchmarks.streaming import frame_counts
 from tests.support import large_frames
-from tests.support.runs import SMALL
-from workflow.runtime.ray_private.guards import without_outside_requests
+from tests.support.runs import SMALL, small_config
+from workflow.runtime.ray_private import fork_server
+from workflow.runtime.ray_private.guards import require_token, variables, without_outside_requests
+from workflow.runtime.ray_private.tuned_start import TunedStart
+from workflow.runtime.ray_variables import NO_ROUTE_LOOKUP, OWN_RAY, QUIET
 from workflow.state.checkpoint import list_checkpoints, verify_checkpoint
 from workflow.state.journal import read_journal
+from workflow.utils.processes import python_environment
 
 pytestmark = pytest.mark.slow
 
@@ -26,24 +31,32 @@ BIG = ["learners.model.encoder=[256, 512]", "learners.model.decoder=[512]"]  # t
 NOTICED = {"health_check_period_ms": 500, "health_check_failure_threshold": 4}
 
 
+@pytest.fixture(scope="module")
+def forks(tmp_path_factory):
+    """The nodes' workers are forks, as importing would take most of these tests' time."""
+    config = small_config(tmp_path_factory.mktemp("forks"))
+    require_token()
+    environment = fork_server.DEFAULTS | OWN_RAY | QUIET | NO_ROUTE_LOOKUP | python_environment()
+    with fork_server.running(fork_server.modules_for(config), environment):
+        yield
+
+
 @pytest.fixture
-def cluster():
+def cluster(forks):
     """A head with little room, so that most of a run is on the machine that will die."""
     small = MANY | {"num_cpus": 1, "include_dashboard": False, "_system_config": NOTICED}
-    with without_outside_requests("127.0.0.1"):
-        made = Cluster(initialize_head=True, head_node_args=small)
+    made = started(lambda: Cluster(initialize_head=True, head_node_args=small))
     yield made
     made.shutdown()
 
 
-def add_node(cluster, attempts=3):
-    """Ray gives a new node 30 s, which a busy machine can exceed."""
-    try:
-        return cluster.add_node(**MANY)
-    except Exception as error:
-        if attempts == 1 or "timed out during startup" not in str(error).lower():
-            raise
-        return add_node(cluster, attempts - 1)
+def started(start):
+    with without_outside_requests("127.0.0.1"), variables(OWN_RAY | QUIET):
+        return TunedStart(bool, local=False).run(start)
+
+
+def add_node(cluster):
+    return started(lambda: cluster.add_node(**MANY))
 
 
 @pytest.mark.timeout(500)
@@ -62,7 +75,7 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
     folder = tmp_path / "run"
     options = [
         f"cluster.address={cluster.address}",
-        "source.producer.last_step=300",
+        "source.producer.last_step=130",
         *BIG,
         *how,
         "cluster.cpus={learner: 1, shard: 1, transform: 1, reducer: 1}",
@@ -73,7 +86,11 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
         while not any(e["event"] == "reduce/update" for e in events(folder)):
             assert run.poll() is None, run.communicate()[0]
             time.sleep(0.1)
-        add_node(cluster)  # where there is room for what is started again
+        run.send_signal(signal.SIGSTOP)  # so that it cannot end before the machine dies
+        try:
+            add_node(cluster)  # where there is room for what is started again
+        finally:
+            run.send_signal(signal.SIGCONT)
         cluster.remove_node(doomed, allow_graceful=False)
         said, _ = run.communicate(timeout=400)
     assert run.returncode == 0, said
