@@ -14,6 +14,8 @@ from dataclasses import dataclass
 FROZEN_BY_PYTHON = 1000  # some versions start with a few hundred frozen objects
 NEW_OBJECTS = 20_000  # between collections; the reports of one block are thousands of objects
 
+_frozen = False
+
 
 @contextmanager
 def collection_paused() -> Iterator[None]:
@@ -43,22 +45,32 @@ def collections_spaced() -> Iterator[None]:
 @contextmanager
 def existing_objects_frozen() -> Iterator[None]:
     """Collect only among new objects while the body runs."""
-    if gc.get_freeze_count() >= FROZEN_BY_PYTHON:  # the program, or another run, has frozen them
+    global _frozen
+    if _are_frozen():  # by the program, or by another run
         yield
         return
     gc.freeze()
+    _frozen = True
     try:
         yield
     finally:
         gc.unfreeze()
+        _frozen = False
 
 
 def resume_collection() -> None:
     """Enable the collector without scanning the new objects once for every generation."""
-    if gc.get_freeze_count() < FROZEN_BY_PYTHON:  # otherwise the program wants them frozen
+    if not _are_frozen():  # otherwise the program wants them frozen
         gc.freeze()
         gc.unfreeze()  # into the oldest generation
     gc.enable()
+
+
+def _are_frozen() -> bool:
+    """Return whether objects were frozen. A yes is remembered, as counting them takes 0.1 s."""
+    global _frozen
+    _frozen = _frozen or gc.get_freeze_count() >= FROZEN_BY_PYTHON
+    return _frozen
 
 
 @dataclass(frozen=True)

@@ -45,3 +45,13 @@ def test_spaced_collections_are_rarer_and_end_with_the_body():
     with collections_spaced():
         assert collections()[0] <= 1
     assert collections()[0] > 1
+
+
+def test_objects_that_the_program_froze_stay_frozen_and_are_not_counted_again(monkeypatch):
+    with collections_spaced():  # conftest.py has frozen them
+        pass
+    frozen = gc.get_freeze_count
+    monkeypatch.delattr(gc, "get_freeze_count")
+    with collections_spaced(), collection_paused():
+        pass
+    assert frozen() > 10_000
