@@ -49,7 +49,8 @@ def ray_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     from workflow.runtime.ray_private import fork_server
     from workflow.runtime.ray_start import start_ray
 
-    config = small_config(tmp_path_factory.mktemp("ray_session"))
+    optimizer = "learners.optimizer={use: 'torch.optim:Adam'}"  # preloads all of PyTorch
+    config = small_config(tmp_path_factory.mktemp("ray_session"), optimizer)
     with fork_server.for_learners(config), fork_server.for_readers(config):
         start_ray(None, 256)
         yield

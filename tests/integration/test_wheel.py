@@ -11,6 +11,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import yaml
 import zarr
 
 import billow
@@ -26,6 +27,13 @@ PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 
 def clean_environment():
     return {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+
+
+def shortened(example):
+    """Take a third of the steps. `test_cluster.py` runs the example as it is."""
+    config = yaml.safe_load(example)
+    config["replay"]["batches_per_sample"] /= 3
+    return yaml.safe_dump(config)
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +87,7 @@ def test_a_run_with_a_live_page_is_terminated_and_resumes_exactly(executable, tm
     assert complete("--version").split() == ["billow", billow.__version__]
     example = complete("init", "--example", "picongpu-recording")
     assert str(executable.parents[1]) in example
-    (tmp_path / "my.yaml").write_text(example)
+    (tmp_path / "my.yaml").write_text(shortened(example))
 
     paced = "source.producer.rate_hz=0.5"  # so that the signal arrives in mid-stream
     with (
@@ -121,7 +129,9 @@ def test_a_run_on_ray_records_picongpu_and_resumes_from_its_archive(executable, 
         assert summary["ledger_closed"]
         return summary
 
-    (tmp_path / "my.yaml").write_text(complete("init", "--example", "picongpu-recording"))
+    (tmp_path / "my.yaml").write_text(
+        shortened(complete("init", "--example", "picongpu-recording"))
+    )
     whole = run("whole", "my.yaml", "source.record=true")
     (recording,) = whole["recording"]
     archive = tmp_path / "whole" / recording["archive"]

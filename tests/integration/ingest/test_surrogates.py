@@ -2,7 +2,6 @@
 
 import json
 import pickle
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +12,7 @@ from torch import nn
 import billow
 from learners.surrogate import export
 from tests.integration.inference.cases import infer
+from tests.support.waves import wave
 from workflow.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 
@@ -56,11 +56,6 @@ def coast(arrays):
     return {"u": np.where(np.arange(len(arrays["u"])) < 2, np.nan, arrays["u"])}
 
 
-def wave(shift, cells=32):
-    x = 2 * np.pi * (np.arange(cells) - shift) / cells
-    return np.sin(x) + 0.5 * np.cos(3 * x + 1)
-
-
 def write(path, fields, **options):
     with billow.Writer(path, **options) as writer:
         for step, u in enumerate(fields):
@@ -85,32 +80,6 @@ def forced(path, phase=0.0, outputs=30):
     return np.array(truth), depth, heating
 
 
-@dataclass(frozen=True)
-class Waves:
-    """A member of an ensemble. Its noise is what a network can overfit."""
-
-    cells: int = 16
-
-    def offers(self):
-        return ("u",)
-
-    def boxes(self):
-        return 1
-
-    def series(self):
-        grid, units = billow.Grid(shape=(self.cells,), spacing_m=(1.0,)), {"u": billow.Unit(si=1.0)}
-        return billow.Series(grid=grid, dt_s=1.0, software="t", meshes=frozenset("u"), units=units)
-
-    def iterations(self, seed, *, hosting):
-        rng = np.random.default_rng(seed)
-        box = billow.Box(index=0, offset=(0,), extent=(self.cells,))
-        for i in range(10):
-            u = wave(seed + i, self.cells) + rng.normal(0, 0.3, self.cells)
-            yield (
-                billow.Frame(stream="", iteration=i, time_s=i, dt_s=1, box=box, arrays={"u": u}),
-            )
-
-
 def config(chain, source="train.bp5", network=UNET, **model):
     return {
         "seed": 1,
@@ -127,7 +96,7 @@ def config(chain, source="train.bp5", network=UNET, **model):
 
 def everything():
     """An ensemble that uses all training options, and stops early."""
-    source = {"producer": {"use": f"{__name__}:Waves"}, "ensemble": {"members": 6}}
+    source = {"producer": {"use": "tests.support.waves:Waves"}, "ensemble": {"members": 6}}
     chain = [{**NEXT, "unroll": 2, "validation_unroll": 4}]
     settings = config(chain, source, noise=0.01, predict_change=True)
     settings["learners"] |= {"ema": 0.5, "checkpoint_every": 5, "keep_checkpoints": 1}
