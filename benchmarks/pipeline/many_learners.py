@@ -30,6 +30,7 @@ from workflow.types import Array
 BATCH = 8
 ROUND = 200  # steps from the end of one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
+NODE_PROCESSES = ("transform", "shard", "relay")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
 WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
@@ -144,7 +145,7 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
     rows = []
     for case in [Case(2)] if quick else CASES:
         costs = measure(case, rounds=1 if quick else 3)
-        busiest = max(("transform", "shard", "relay"), key=costs.__getitem__)
+        busiest = max(NODE_PROCESSES, key=costs.__getitem__)
         rows += [
             row(f"{case}: driver", "ms", costs["driver"]),
             row(f"{case}: its calls", "", costs["calls"]),

@@ -1,6 +1,7 @@
 """Count what a step of the collective mean does, and estimate its rate on many GPUs from that.
 
 The counts come from one real learner on the CPU, whose back end stands in for NCCL and all peers.
+The cost of the driver and of ingest comes from `many_learners`.
 The estimate is a model: nothing here has run on a GPU.
 """
 
@@ -9,7 +10,7 @@ from __future__ import annotations
 import importlib.util
 import math
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common.rows import row, show
+from benchmarks.pipeline import many_learners
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.peers import worker
@@ -37,6 +39,7 @@ STEPS = 20  # fewer than `MEASURE_EVERY`, so that none is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
 # The model's assumptions: A100s, four to a node, each with a network card of 25 GB/s.
+GPUS_PER_NODE = 4
 GRADIENT_GB = 0.4
 RING_GB_PER_S = 80.0  # bus bandwidth of an all-reduce over a node's four cards
 MEMORY_GB_PER_S = 1300.0
@@ -170,6 +173,25 @@ def estimate(counts: Counts, ranks: int, compute_ms: float) -> tuple[float, floa
     return step_ms + (checked_ms + validation_ms) / MEASURE_EVERY, ddp_ms
 
 
+def coordination_ms(costs: Mapping[int, Mapping[str, float]], ranks: int) -> float:
+    """Return the CPU time per step of the busiest process that is not a learner.
+
+    These processes work beside the learners, so a step takes at least this long. `costs` are those
+    of two cluster sizes, by their ranks. The driver's time is taken to be linear in the ranks.
+    """
+    (few, small), (many, large) = sorted(costs.items())
+    slope = max(0, large["driver"] - small["driver"]) / (many - few)
+    nearest = small if ranks <= few else large
+    on_node = max(nearest[kind] for kind in many_learners.NODE_PROCESSES)
+    return max(small["driver"] + slope * (ranks - few), on_node)
+
+
+def measure_costs(ranks: int, *, quick: bool) -> dict[str, float]:
+    """Return the costs per step of a simulated cluster, with one box per GPU and output."""
+    case = many_learners.Case(ranks // GPUS_PER_NODE, GPUS_PER_NODE, GPUS_PER_NODE)
+    return many_learners.measure(case, rounds=1 if quick else 3)
+
+
 def networks() -> dict[str, Callable[[], nn.Module]]:
     found: dict[str, Callable[[], nn.Module]] = {
         "U-Net": lambda: UNet(channels=2, dimensions=2, width=8, levels=4)
@@ -189,14 +211,16 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         counts = count(build, RANKS[0])
         for when, share in (("just before", counts.before), ("once", counts.after)):
             rows.append(row(f"{name}: under way {when} 90 % is computed", "%", 100 * share))
+    costs = {ranks: measure_costs(ranks, quick=quick) for ranks in RANKS[:2]}
     for ranks in RANKS:
-        counts = count(unet, ranks)
+        counts, least_ms = count(unet, ranks), coordination_ms(costs, ranks)
+        rows.append(row(f"{ranks} GPUs: driver or ingest", "ms", least_ms))
         rows.append(row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls))
         rows.append(row(f"U-Net, {ranks} ranks: host's work to confirm", "ms", counts.host_ms))
         for compute_ms in (100, 30):
             ours, ddp = estimate(counts, ranks, compute_ms)
-            rows.append(
-                row(f"model: {ranks} GPUs, passes of {compute_ms} ms", "ms", ours, "DDP", ddp)
-            )
+            case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
+            rows.append(row(f"{case}, learners alone", "ms", ours, "DDP", ddp))
+            rows.append(row(case, "ms", max(ours, least_ms), "DDP", ddp))
     show("The collective mean on many ranks", rows, 2)
     return rows

@@ -20,6 +20,14 @@ def test_a_step_makes_two_calls_besides_its_buckets(monkeypatch, ranks):
     assert counts.after > 0.9
 
 
+def test_the_drivers_time_is_extrapolated_and_that_of_a_node_is_not():
+    costs = {
+        8: {"driver": 4.0, "transform": 1.0, "shard": 5.0, "relay": 2.0},
+        64: {"driver": 18.0, "transform": 1.0, "shard": 6.0, "relay": 2.0},
+    }
+    assert [gpu_model.coordination_ms(costs, ranks) for ranks in gpu_model.RANKS] == [5, 18, 130]
+
+
 @pytest.mark.parametrize("ranks", [8, 65, 512])
 def test_any_number_of_gpus_uses_nccl(ranks):
     events = []
