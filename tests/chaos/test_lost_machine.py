@@ -16,9 +16,9 @@ import workflow
 from benchmarks.streaming import frame_counts
 from tests.support import large_frames
 from tests.support.runs import SMALL, small_config
+from workflow.runtime import ray_start
 from workflow.runtime.ray_private import fork_server
-from workflow.runtime.ray_private.guards import require_token, variables, without_outside_requests
-from workflow.runtime.ray_private.tuned_start import TunedStart
+from workflow.runtime.ray_private.guards import require_token, variables
 from workflow.runtime.ray_variables import NO_ROUTE_LOOKUP, OWN_RAY, QUIET
 from workflow.state.checkpoint import list_checkpoints, verify_checkpoint
 from workflow.state.journal import read_journal
@@ -51,8 +51,8 @@ def cluster(forks):
 
 
 def started(start):
-    with without_outside_requests("127.0.0.1"), variables(OWN_RAY | QUIET):
-        return TunedStart(bool, local=False).run(start)
+    with variables(OWN_RAY | QUIET):
+        return ray_start._start(start, "127.0.0.1", stopping=bool, local=False)
 
 
 def add_node(cluster):
