@@ -91,6 +91,9 @@ class Host:
         method, _, *rest = order  # a poll that waited would hold up the other actors
         return self._actors[name].invoke((method, 0.0, *rest), *payloads)
 
+    def gather(self, name: str, *arguments: Any) -> Any:
+        return self._actors[name].gather(*arguments)
+
 
 class LearnerHost:
     """The same for the learners, which finish a block together once its steps' time has passed."""
@@ -220,7 +223,8 @@ class SimulatedNodes(ray_executor.RayExecutor):
         host = self._hosts.get(kind)
         if host is None or name in ("transform-0", "shard-0"):
             return super().start(name, kind, factory, arguments, **options)
-        node = ActorHandle(name=name, kind=kind, engine=_member(host, name, "invoke", "about"))
+        methods = ["invoke", "about", "gather"] if kind == "transform" else ["invoke", "about"]
+        node = ActorHandle(name=name, kind=kind, engine=_member(host, name, *methods))
         reference = host.start.remote(name, factory, dict(arguments))
         return node, ActorFuture(node=node, method="start", reference=reference, payloads=())
 
@@ -233,6 +237,10 @@ class SimulatedNodes(ray_executor.RayExecutor):
         if node.name in ("transform-0", "shard-0") and node.pid is not None:
             self.first_node[node.kind] = node.pid
         return super().call(node, method, *arguments, **options)
+
+    def gather(self, node: ActorHandle, method: str, **options: Any) -> ActorFuture:
+        self.counts.update(calls=1, objects=1 + options["most"] * options["payloads"])
+        return super().gather(node, method, **options)
 
     def keep(self, value: Any) -> Any:
         self.counts.update(objects=1)

@@ -188,13 +188,22 @@ class SimulatedCluster:
 
         return self._submit(node, method, work, payloads)
 
-    def gather(self, node, method, *, most, payloads, wait_s):
+    def gather(self, node, method, *, most, payloads, wait_s, arguments=(), patient=False):
         def work():
-            receipt, *rest = self._poll(node, method, (), wait_s) or [None] * (1 + payloads)
-            return receipt and [receipt], *rest
+            results, found, until = [], [], self.now + wait_s
+            while len(results) < (most if patient else 1):
+                returned = self._poll(node, method, arguments, until - self.now)
+                if returned is None:
+                    break
+                results.append(returned[0])
+                found += returned[1:]
+                if patient:  # the other readers and any fault come in between
+                    self.sleep(self.latency())
+            return results or None, *found
 
-        future = self._submit(node, method, work, payloads)
-        future.payloads = (future.payloads,)
+        future = self._submit(node, method, work, most * payloads)
+        each = future.payloads
+        future.payloads = tuple(each[i : i + payloads] for i in range(0, len(each), payloads))
         return future
 
     def wait(self, calls, timeout_s):

@@ -43,7 +43,6 @@ def build_ingest(
             merged=source.stream,
             source=config.source,
             inline=inline,
-            backlog=_allows_backlog(config),
         )
     else:
         coordinator = partial(IngestCoordinator, start=actors.transform)
@@ -64,13 +63,14 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=ContractCheck(plan.chain, plan.contract),
+        backlog=_allows_backlog(config),
     )
 
 
 def _allows_backlog(config: Config) -> bool:
     """Return whether neither the design nor the training rate depends on how many outputs wait."""
-    assert config.source.ensemble is not None
-    return not (config.source.ensemble.is_steered or make_pacing(config).most)
+    is_steered = config.source.ensemble is not None and config.source.ensemble.is_steered
+    return not (is_steered or make_pacing(config).most)
 
 
 def _count_actors(plan: Plan, source: Source, *, inline: bool) -> int:

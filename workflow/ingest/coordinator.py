@@ -10,7 +10,7 @@ communicate. They may join, leave or fail while the stream runs:
 - A failed actor is replaced. Its boxes go to readers that have not reached their iteration yet, or
   are counted as lost if there are none.
 - An unresponsive actor is killed, because it would stall the simulation.
-- A sole reader takes all boxes without waiting for an assignment, several iterations per call.
+- While the readers stay the same, they take several iterations per call; see `leases`.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from workflow.errors import (
 )
 from workflow.ingest import packing, readers
 from workflow.ingest.contracts import ContractCheck
-from workflow.ingest.in_flight import InFlight
+from workflow.ingest.in_flight import SKIPPED, InFlight
 from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.leases import Leases
 from workflow.ingest.messages import IterationInfo, Pack, PollResult, ReadResult, TransformResult
 from workflow.ingest.mover import FrameMover
 from workflow.ingest.ordered import OrderedStages
 from workflow.ingest.partition import ShardGroups
-from workflow.ingest.readers import POLL_WAIT_S, STUCK_S, ReaderState
+from workflow.ingest.readers import STUCK_S, Lease, ReaderState
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
@@ -78,6 +79,7 @@ class IngestCoordinator:
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
+        backlog: Whether more small outputs than the prefetch limit may wait for replay.
 
     Attributes:
         readers: The state of each transform actor, by name.
@@ -106,6 +108,7 @@ class IngestCoordinator:
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
+        backlog: bool = False,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -135,6 +138,13 @@ class IngestCoordinator:
             sample_bytes=sample_bytes,
             repeated_arrays=repeated_arrays,
             check=check,
+        )
+        self._leases = Leases(
+            self.in_flight,
+            assignment,
+            prefetch=transforms.prefetch,
+            backlog=backlog,
+            timeout_s=min(transforms.timeout_s, silence_s),
         )
         self.stream_join = StreamJoin(
             driver,
@@ -185,7 +195,7 @@ class IngestCoordinator:
         for reader in list(self.readers.values()):
             if reader.call is None or reader.node.pid is None:  # idle, or being started
                 continue
-            if self._dispatcher.silent_s(reader.call) > STUCK_S:
+            if self._silent_s(reader) > STUCK_S:
                 why = f"it hung in '{reader.call.method}' when its stream was lost"
                 self.lose(reader, NodeLost(why))
                 continue
@@ -271,9 +281,24 @@ class IngestCoordinator:
         if awaiting and not self.in_flight.begun and not self.refusal:
             return  # assign the first iteration only when all readers have connected
         self._dispatch_reads()
-        for reader in list(self.readers.values()):
-            if reader.opened and reader.call is None and reader.held is None:
+        unoccupied = [r for r in self.readers.values() if r.call is None and r.held is None]
+        shared = self._shared_lease() if unoccupied else None
+        for reader in unoccupied:
+            if shared is not None and reader.position >= shared.since:
+                self._grant_shared(reader, shared)
+            elif reader.opened:
                 self._give_work(reader)
+
+    def _shared_lease(self) -> Lease | None:
+        if self.status.producer_state is not None:  # the supervisor waits for all calls to end
+            return None
+        return self._leases.shared(self.readers)
+
+    def _grant_shared(self, reader: ReaderState, lease: Lease) -> None:
+        """Give a reader a lease once there is room, and no held iteration waits for their end."""
+        length = self._leases.length_for(reader, lease)
+        if length and all(other.held is None for other in self.readers.values()):
+            self._grant(reader, replace(lease, length=length))
 
     def _open(self, reader: ReaderState, contact: Contact) -> None:
         late = self._live and self.in_flight.begun
@@ -286,16 +311,19 @@ class IngestCoordinator:
         if joined is not None:
             self._transform_copied(reader, joined)
             return
-        if reader.leaving and not self.in_flight.waits_for(reader.name):
+        if reader.leaving and not self._may_get_boxes(reader):
             self._retire(reader)
             return
-        if reader.is_sole_reader(self.readers):
-            limit = self.in_flight.sole_reader_limit()
-            if limit:
-                self._poll_and_transform(reader, limit)
-                return
+        if reader.is_sole_reader(self.readers) and (lease := self._leases.of_sole_reader(reader)):
+            self._grant(reader, lease)
+            return
         if reader.state is None and self.stream_join.may_poll(reader):
             self._call(reader, self._on_polled, "poll", wait_s=self.stream_join.poll_wait_s())
+
+    def _may_get_boxes(self, reader: ReaderState) -> bool:
+        """Return whether a reader has pending boxes, or other readers leave some to it."""
+        leases = readers.pending_leases(self.readers.values())
+        return self.in_flight.waits_for(reader.name) or any(reader.name in x.hosts for x in leases)
 
     def _dispatch_reads(self) -> None:
         """Send the actors that hold an iteration their boxes, assigning it first if it is new."""
@@ -308,6 +336,9 @@ class IngestCoordinator:
                 if not readers.can_assign(reader, self.readers.values()):
                     continue
                 eligible = readers.eligible_readers(reader.position, self.readers.values())
+                leases = readers.pending_leases(self.readers.values())
+                if any(lease.hosts != eligible for lease in leases):
+                    continue  # their readers may have divided it differently
                 self.in_flight.assign(info, eligible)
                 self.stream_join.drop_unmatched()  # before their boxes are read
                 self._producer_absent = False
@@ -326,7 +357,9 @@ class IngestCoordinator:
             self._call(reader, self._on_copied, "copy_boxes", info.number, request.boxes, pending)
             return
         may_poll = self.stream_join.may_poll(reader)
-        request.poll_next = may_poll and not reader.is_sole_reader(self.readers)
+        shared = self._shared_lease()
+        shares_next = shared is not None and reader.position >= shared.since
+        request.poll_next = may_poll and not (shares_next or reader.is_sole_reader(self.readers))
         self._call(reader, self._on_transformed, "transform", request, payloads=request.payloads)
 
     def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
@@ -341,18 +374,20 @@ class IngestCoordinator:
             payloads=request.payloads,
         )
 
-    def _poll_and_transform(self, reader: ReaderState, limit: int) -> None:
-        """Let the sole reader process up to `limit` iterations that are as large as the last."""
-        slots = self.in_flight.usual_slots or 0
-        options: dict[str, Any] = {"arguments": (slots,)} if slots else {}
+    def _grant(self, reader: ReaderState, lease: Lease) -> None:
+        """Let a reader process iterations that are as large as the last."""
+        options: dict[str, Any] = {"arguments": (lease.slots,)} if lease.slots else {}
+        if lease.share is not None:
+            options = {"arguments": (lease.slots, lease.share), "patient": True}
         call = self._executor.gather(
             reader.node,
             "poll_and_transform",
-            most=limit,
-            payloads=len(self.in_flight.groups) + slots,
-            wait_s=POLL_WAIT_S,
+            most=lease.length,
+            payloads=lease.lists + lease.slots,
+            wait_s=lease.wait_s,
             **options,
         )
+        reader.last_lease = lease
         self._expect(reader, self._on_gathered, call)
 
     def _call(
@@ -412,16 +447,32 @@ class IngestCoordinator:
             reader.held_at = time.monotonic()
             self._dispatch_reads()
             return
-        # The sole reader has not waited for an assignment, so that is recorded afterwards.
-        packs = self._unpack(polled.transformed, payloads)
+        pack = self._unpack(polled.transformed, payloads)
+        if self.in_flight.order.is_repeat(reader.position):
+            return
         if self.in_flight.is_new(info.number):
-            self.in_flight.assign(info, {reader.name: reader.host})
-            self.in_flight.record_transformed(reader.name, polled.transformed, packs)
+            self._assign_leased(reader, info)
+        self.in_flight.record_transformed(reader.name, polled.transformed, pack)
+
+    def _assign_leased(self, reader: ReaderState, info: IterationInfo) -> None:
+        """Record the assignment that a reader has followed, and count what others cannot read."""
+        lease = reader.last_lease
+        assert lease is not None
+        self.in_flight.assign(info, lease.hosts)
+        for name in lease.hosts:
+            if name in lease.lost:
+                self.in_flight.give_up(name, info.number, lease.lost[name])
+                continue
+            other = self.readers[name]
+            has_passed = other.state is not None or other.position > reader.position
+            if has_passed and other is not reader:
+                self.in_flight.give_up(name, info.number, SKIPPED)
 
     def _advance(self, reader: ReaderState, info: IterationInfo) -> None:
         """Record that a reader has reached an iteration."""
         self.status.note_progress()
-        self.status.set_state(StreamState.RUNNING, self._newest_seen())
+        if self.status.state is not StreamState.RUNNING:
+            self.status.set_state(StreamState.RUNNING, self._newest_seen())
         reader.position = self.in_flight.arrived(info)
         self.in_flight.lose_skipped(reader.name, reader.position)
         reader.last_iteration = info.number
@@ -437,13 +488,15 @@ class IngestCoordinator:
             self._update_status()
 
     def _on_gathered(self, reader: ReaderState, results: Sequence[PollResult] | None) -> None:
-        """Handle, in order, the iterations that the sole reader processed in one call."""
+        """Handle, in order, the iterations that a reader processed under one lease."""
         assert reader.call is not None
         if not results:
             self._on_polled(reader, None)
             return
         for polled, payloads in zip(results, reader.call.payloads, strict=False):
             self._on_polled(reader, polled, payloads)
+            if polled.iteration is not None and polled.transformed is None:
+                return  # it holds this iteration, which any further results repeat
 
     def _on_copied(self, reader: ReaderState, result: ReadResult) -> None:
         reader.call = None
@@ -523,8 +576,13 @@ class IngestCoordinator:
             if reader.call.method == "open" and self.in_flight.begun:
                 continue  # the writer admits it at its next step, which may take any time
             limit_s = self._timeout_s + readers.extra_time_s(reader.call, self._open_deadline_s)
-            if self._dispatcher.silent_s(reader.call) > limit_s:
+            if self._silent_s(reader) > limit_s:
                 self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
+
+    def _silent_s(self, reader: ReaderState) -> float:
+        """Return how long a reader's call has taken, apart from any wait that its lease allows."""
+        allowed_s = reader.lease.wait_s if reader.lease else 0.0
+        return self._dispatcher.silent_s(reader.call) - allowed_s
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
         """Replace a failed actor, and reassign the boxes that other readers can still reach."""
@@ -536,6 +594,8 @@ class IngestCoordinator:
             self.handshake_failure = (
                 f"{reader.name} died while connecting, which can crash the writer"
             )
+        for lease in readers.pending_leases(self.readers.values()):
+            lease.lost.setdefault(reader.name, str(error))
         candidates = readers.takeover_candidates(self.readers.values())
         self.in_flight.reassign(
             reader.name,

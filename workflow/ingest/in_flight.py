@@ -16,6 +16,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import Any
@@ -48,11 +49,31 @@ log = logging.getLogger(__name__)
 
 OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
+SKIPPED = "the stream skipped it"
 
 SHARED_CALL_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
 FINGERPRINTS = 1000  # that are kept; more than the iterations that wait for replay
 
 Hosts = Mapping[str, str | None]  # reader -> its machine
+
+
+@dataclass(kw_only=True)
+class SteadyDeal:
+    """The latest iterations, as far as they were all assigned to the same readers.
+
+    Attributes:
+        hosts: Those of the readers.
+        since: The position of the first iteration.
+        until: That of the last.
+        largest_share: Of the boxes of the last iteration that has any, for one reader.
+        lists: The most replay servers that one request had samples for.
+    """
+
+    hosts: Hosts
+    since: int
+    until: int
+    largest_share: float = 1.0
+    lists: int = 1
 
 
 class InFlight:
@@ -81,6 +102,7 @@ class InFlight:
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
         usual_slots: The slots for the latest iteration that had usable records; see `packing`.
+        steady_deal: None before the first assignment, and after boxes were reassigned.
         read_s: Time that the actors spent reading, summed over them.
         compute_s: Time spent in transforms.
         idle_s: Time for which the actors found no iteration.
@@ -129,6 +151,7 @@ class InFlight:
         self.earlier = 0
         self.usual_slots: int | None = None
         self._stored_bytes = 0  # that the latest iteration had in slots, at most
+        self._kept_bytes = 0  # in the samples of the latest finished one
         self.read_s = 0.0
         self.compute_s = 0.0
         self.idle_s = 0.0
@@ -148,6 +171,7 @@ class InFlight:
         self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
         self.begun = False
         self.newest = -1
+        self.steady_deal: SteadyDeal | None = None
         self._assigned = Progressions()  # iteration numbers, including those before a resume
         self._highest = -1  # of those
         self._skip_until = -1  # a resumed run skips everything up to this iteration
@@ -198,11 +222,20 @@ class InFlight:
         in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
         return len(self.ready) + in_progress < factor * self._prefetch
 
-    def sole_reader_limit(self) -> int:
-        """Return how many iterations a sole reader may process without an assignment."""
+    def allows_leases(self) -> bool:
+        """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
         takes_all_boxes = self._boxes_per_actor is None and not self.joins_streams
         slots_are_known = self._mover is None or self.usual_slots is not None
-        if not (self.begun and takes_all_boxes and slots_are_known):
+        return self.begun and takes_all_boxes and slots_are_known
+
+    @property
+    def result_bytes(self) -> int:
+        """The size of what the readers return for one iteration, going by the latest."""
+        return max(self._stored_bytes, self._kept_bytes)
+
+    def sole_reader_limit(self) -> int:
+        """Return how many iterations a sole reader may process without an assignment."""
+        if not self.allows_leases():
             return 0
         room = self._prefetch - len(self.ready) - len(self._pending)
         return min(room, 1 + SHARED_CALL_BYTES // max(1, self._stored_bytes))
@@ -249,6 +282,7 @@ class InFlight:
         if info.usable and not self.joins_streams:
             self.choose_held_out(iteration)
         self._assign_boxes(iteration, boxes, readers)
+        self._note_deal(iteration, readers)
         self._journal.write(
             "stream/iteration",
             step=info.number,
@@ -260,6 +294,15 @@ class InFlight:
         )
         self.release_finished()  # an iteration without boxes has nothing to wait for
         return iteration
+
+    def _note_deal(self, iteration: InFlightIteration, readers: Hosts) -> None:
+        position = iteration.position
+        if self.steady_deal is None or self.steady_deal.hosts != readers:
+            self.steady_deal = SteadyDeal(hosts=readers, since=position, until=position)
+        self.steady_deal.until = max(self.steady_deal.until, position)
+        if iteration.waiting:
+            most_boxes = max(map(len, iteration.waiting.values()))
+            self.steady_deal.largest_share = most_boxes / len(iteration.shards)
 
     def _slots_for(self, info: IterationInfo) -> int:
         """Return the number of objects for the large arrays of a whole iteration."""
@@ -298,7 +341,10 @@ class InFlight:
         """Return what a reader is to do with the iteration that it holds."""
         iteration = self._pending.get(info.number)
         if iteration is not None:
-            return iteration.request_for(reader, self.groups)
+            request = iteration.request_for(reader, self.groups)
+            if self.steady_deal is not None:
+                self.steady_deal.lists = max(self.steady_deal.lists, len(request.groups))
+            return request
         if info.number not in self._replayed or self.joins_streams:
             again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
             return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
@@ -356,7 +402,8 @@ class InFlight:
         reasons = {key.box: why for key, why in result.lost}
         for box in iteration.remove_reader(reader):
             self._lose(iteration, [box], reader, reasons.get(box.index, DUPLICATED))
-        self.release_finished()
+        if not iteration.waiting:
+            self.release_finished()
 
     def _check_repeated(self, result: TransformResult) -> None:
         """Keep time windows from joining two simulations, if a resumed source has other values."""
@@ -397,6 +444,7 @@ class InFlight:
             positions: The position of each reader that may take over.
             hosts: Their machines.
         """
+        self.steady_deal = None
         for iteration in self._pending.values():
             boxes = iteration.remove_reader(reader)
             behind = {
@@ -421,13 +469,17 @@ class InFlight:
 
     def lose_skipped(self, reader: str, position: int | None) -> None:
         """Count a reader's unread boxes before a position as lost, or with None all of them."""
-        for iteration in self._pending.values():
-            if reader in iteration.copied:
-                continue  # it is waiting for secondary streams
-            if position is None or iteration.position < position:
-                boxes = iteration.remove_reader(reader)
-                self._lose(iteration, boxes, reader, "the stream skipped it")
-        self.release_finished()
+        skipped = [
+            iteration
+            for iteration in self._pending.values()
+            if reader in iteration.waiting
+            and reader not in iteration.copied  # or it is waiting for secondary streams
+            and (position is None or iteration.position < position)
+        ]
+        for iteration in skipped:
+            self._lose(iteration, iteration.remove_reader(reader), reader, SKIPPED)
+        if skipped:
+            self.release_finished()
 
     def give_up(self, reader: str, number: int, why: str) -> None:
         """Count a reader's pending boxes of one iteration as lost."""
@@ -457,6 +509,7 @@ class InFlight:
                 self._record_windowed(iteration, iteration.windowed)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
+            self._kept_bytes = iteration.bytes.kept
             if len(self._fingerprints) > FINGERPRINTS:
                 del self._fingerprints[next(iter(self._fingerprints))]
             self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)

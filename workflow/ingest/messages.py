@@ -3,7 +3,7 @@
     call                                 request            first result
     TransformActor.poll                                     PollResult
     TransformActor.transform             TransformRequest   TransformResult
-    TransformActor.poll_and_transform                       PollResult, with `transformed`
+    TransformActor.poll_and_transform    Share              PollResult, with `transformed`
     TransformActor.copy_boxes            boxes              ReadResult
     TransformActor.transform_copied      TransformRequest   TransformResult
     SecondaryStreamActor.poll                               PollResult
@@ -28,6 +28,7 @@ from workflow.types import Array, Box, Dropped, Frame, Key, Member, Sample, Stre
 
 if TYPE_CHECKING:
     from workflow.ensemble.feeds import MakeFeed, Output
+    from workflow.protocols import Assignment
 
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group: a list, or a reference to one
@@ -76,7 +77,7 @@ class PollResult:
     warnings: Sequence[str]
     iteration: IterationInfo | None = None
     idle_s: float = 0.0  # for which the reader had found no iteration
-    transformed: TransformResult | None = None  # if the reader has already processed all boxes
+    transformed: TransformResult | None = None  # if the reader has already processed its boxes
 
 
 @dataclass(kw_only=True)
@@ -96,6 +97,14 @@ class TransformRequest:
     def payloads(self) -> int:
         """The number of values that the call returns after its result."""
         return len(self.groups) + self.slots
+
+
+class Share(NamedTuple):
+    """What one of several readers needs to find its own boxes; see `leases`."""
+
+    assignment: Assignment
+    hosts: Mapping[str, str | None]  # of all readers, by name
+    lists: int  # of samples, which the call returns for each iteration
 
 
 @dataclass(kw_only=True)

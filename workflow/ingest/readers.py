@@ -8,11 +8,11 @@ assigned to it any earlier would never arrive.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from workflow.errors import DataError
-from workflow.ingest.messages import IterationInfo, ReadResult
+from workflow.ingest.messages import IterationInfo, ReadResult, Share
 from workflow.runtime.dispatcher import STARTUP_S, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
@@ -24,6 +24,31 @@ POLL_WAIT_S = 0.25  # how long an actor polls for a new iteration per call
 MAX_UNREADABLE = 4  # consecutive unreadable steps to skip; more end the run
 HANDSHAKE_S = 3.0  # time for a simulation to admit its initial readers
 SYNC_S = 0.5  # time for all readers to see the first iteration once one has
+
+
+@dataclass(frozen=True, kw_only=True)
+class Lease:
+    """Lets a reader transform its boxes of several iterations in one call; see `leases`.
+
+    Attributes:
+        hosts: Those of the readers among which the boxes are divided, by name.
+        length: The most iterations.
+        lists: The number of lists of samples that the call returns for each.
+        slots: The same for the objects with large arrays; see `packing`.
+        wait_s: How long it waits for them.
+        share: The call's argument, unless there is only one reader.
+        since: The position that a reader must have reached to get the lease.
+        lost: The readers that have failed since it was granted, with the reasons.
+    """
+
+    hosts: Mapping[str, str | None]
+    length: int
+    lists: int
+    slots: int
+    wait_s: float
+    share: Share | None = None
+    since: int = 0
+    lost: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -50,6 +75,7 @@ class ReaderState:
     disconnected: bool = False  # at the end of the run
     refused_at: float | None = None  # time of the first refused connection
     retry_at: float = 0.0  # time of the next connection attempt
+    last_lease: Lease | None = None
 
     def reset(self) -> None:
         """Reset the state for a new stream."""
@@ -80,7 +106,16 @@ class ReaderState:
 
     def is_sole_reader(self, readers: Collection[object]) -> bool:
         """Return whether it is the only one of `readers`, and so needs no assignment."""
-        return len(readers) == 1 and self.in_sync and self.state is None and not self.leaving
+        return len(readers) == 1 and self.is_steady()
+
+    def is_steady(self) -> bool:
+        """Return whether it can be expected to see every further iteration."""
+        return self.in_sync and self.state is None and not self.leaving
+
+    @property
+    def lease(self) -> Lease | None:
+        """The lease of its pending call, if that has one."""
+        return self.last_lease if self.is_calling("poll_and_transform") else None
 
     def is_reading(self) -> bool:
         """Return whether the reader is connected and has not seen the stream end."""
@@ -142,8 +177,13 @@ def takeover_candidates(readers: Iterable[ReaderState]) -> dict[str, ReaderState
     return {
         reader.name: reader
         for reader in readers
-        if reader.in_sync and reader.is_reading() and not reader.leaving
+        if reader.is_steady() and reader.opened and reader.lease is None
     }
+
+
+def pending_leases(readers: Iterable[ReaderState]) -> list[Lease]:
+    """Return the leases of the readers' pending calls."""
+    return [lease for reader in readers if (lease := reader.lease) is not None]
 
 
 # ---------------------------------------------------------------- what the readers are doing
@@ -154,7 +194,8 @@ def any_requesting(readers: Iterable[ReaderState], *, begun: bool) -> bool:
     readers = list(readers)
     cut_off = begun and not any(reader.opened for reader in readers)
     reconnecting = cut_off and any(reader.is_calling("open") for reader in readers)
-    return reconnecting or any_processing(readers)
+    shares = any(lease.share for lease in pending_leases(readers))
+    return reconnecting or shares or any_processing(readers)
 
 
 def any_processing(readers: Iterable[ReaderState], *more: str) -> bool:

@@ -24,9 +24,11 @@ from workflow.ingest import packing, partition
 from workflow.ingest.contracts import FrameDescriber
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import (
+    IterationInfo,
     Packs,
     PollResult,
     ReadResult,
+    Share,
     TransformRequest,
     TransformResult,
 )
@@ -153,31 +155,45 @@ class TransformActor:
                 self._deferred_error = e  # the samples are still valid
         return values
 
-    def poll_and_transform(self, slots: int = 0) -> tuple[Any, ...] | None:
-        """Poll, and transform all boxes. A sole reader does this, as it needs no assignment.
+    def poll_and_transform(
+        self, slots: int = 0, share: Share | None = None
+    ) -> tuple[Any, ...] | None:
+        """Poll, and transform boxes without an assignment; see `leases`.
 
-        Every replay server gets a list. The driver decides later if the samples are for validation.
+        The driver decides later if the samples are for validation.
+
+        Args:
+            slots: See `TransformRequest`.
+            share: Selects the boxes. Without it, all are taken, and every server gets a list.
 
         Returns:
             None if `poll` does. Otherwise the values of `transform`, the first of which is wrapped
-            in the `PollResult`.
+            in the `PollResult`, and None for each unused list. An iteration that would need more
+            lists than the share has is only polled.
         """
         polled = self.poll()
         if polled is None:
             return None
-        info = polled.iteration
-        if info is None:
-            return (polled, *([] for _ in range(len(self._groups) + slots)))
-        stream = self._cursor.reader.name
-        request = TransformRequest(
-            iteration=info.number,
-            boxes=info.boxes,
-            shards=partition.shards_of(stream, info.number, info.boxes, self._groups.shards),
-            groups=range(len(self._groups)),
-            slots=slots,
-        )
+        lists = len(self._groups) if share is None else share.lists
+        request = polled.iteration and self._own_request(polled.iteration, slots, share)
+        if request is None or len(request.groups) > lists:
+            return (polled, *([] for _ in range(lists + slots)))
         polled.transformed, *payloads = self.transform(request)
-        return (polled, *payloads)
+        return (polled, *payloads, *[None] * (lists - len(request.groups)))
+
+    def _own_request(
+        self, info: IterationInfo, slots: int, share: Share | None
+    ) -> TransformRequest:
+        stream = self._cursor.reader.name
+        shards = partition.shards_of(stream, info.number, info.boxes, self._groups.shards)
+        boxes = info.boxes
+        groups: Sequence[int] = range(len(self._groups))
+        if share is not None:
+            boxes = share.assignment.deal(boxes, share.hosts, iteration=info.number)[self.name]
+            groups = self._groups.holding(shards[box.index] for box in boxes) or [0]
+        return TransformRequest(
+            iteration=info.number, boxes=boxes, shards=shards, groups=groups, slots=slots
+        )
 
     def copy_boxes(
         self, iteration: int, boxes: Sequence[Box], pending: Collection[int]

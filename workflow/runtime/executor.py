@@ -231,10 +231,12 @@ class Executor(Protocol):
         payloads: int,
         wait_s: float,
         arguments: Sequence[Any] = (),
+        patient: bool = False,
     ) -> ActorFuture:
         """Call a method repeatedly and collect up to `most` results in one round trip.
 
-        This is for data that arrives faster than remote calls can be made.
+        This is for data that arrives faster than remote calls can be made. The call returns once
+        no further result follows at once or, if it is `patient`, after `wait_s` seconds.
 
         Returns:
             A future whose result lists the metadata of each call, or is None if nothing arrived
@@ -381,6 +383,7 @@ class InlineExecutor:
         payloads: int,
         wait_s: float,
         arguments: Sequence[Any] = (),
+        patient: bool = False,
     ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)

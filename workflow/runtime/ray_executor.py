@@ -167,7 +167,7 @@ class _Actor:
         resume_collection()
         self._heap = _Heap()
         self._meter = _Meter(name) if measured else None
-        self._late: Exception | None = None  # deferred to the next `gather`
+        self._late: Exception | None = None  # deferred to the next `gather` or other poll
 
     def about(self, *tokens: Any) -> ProcessInfo:
         return replace(
@@ -185,6 +185,8 @@ class _Actor:
         """
         self._heap.tidy()
         method, wait_s, spans, flat, places = order
+        if wait_s:
+            self._raise_late()
         flat = [pickle.loads(a.data) if isinstance(a, _Serialised) else a for a in flat]
         for place, payload in zip(places, payloads, strict=False):
             flat[place] = payload
@@ -202,12 +204,17 @@ class _Actor:
         return returned
 
     def gather(
-        self, method: str, most: int, payloads: int, wait_s: float, arguments: Sequence[Any] = ()
+        self,
+        method: str,
+        most: int,
+        payloads: int,
+        wait_s: float,
+        arguments: Sequence[Any] = (),
+        patient: bool = False,
     ) -> tuple[Any, ...]:
-        if self._late is not None:
-            late = self._late
-            self._late = None
-            raise late
+        self._raise_late()
+        if patient:
+            self._heap.tidy()
         results: list[Any] = []
         found: list[Any] = []
         until = latest = time.monotonic() + wait_s
@@ -220,17 +227,24 @@ class _Actor:
                     raise
                 self._late = e  # return the valid results now, and raise on the next call
                 break
-            if returned is not None:
+            if returned is not None and not patient:
                 latest = latest if results else began + GATHER_MAX_S
                 until = min(latest, began + GATHER_S)  # a slow result is sent alone
+            if returned is not None:
                 results.append(returned[0])
                 found += returned[1:]
             if time.monotonic() > until:
                 break
             if returned is None:
-                time.sleep(POLL_S / 10 if results else POLL_S)
+                time.sleep(POLL_S / 10 if results and not patient else POLL_S)
         found += [None] * (most * payloads - len(found))
         return (results or None, *found)
+
+    def _raise_late(self) -> None:
+        late = self._late
+        self._late = None
+        if late is not None:
+            raise late
 
 
 @dataclass(eq=False, kw_only=True)
@@ -654,9 +668,10 @@ class RayExecutor:
         payloads: int,
         wait_s: float,
         arguments: Sequence[Any] = (),
+        patient: bool = False,
     ) -> ActorFuture:
         remote = node.engine.gather.options(num_returns=1 + most * payloads)
-        reference, *rest = remote.remote(method, most, payloads, wait_s, arguments)
+        reference, *rest = remote.remote(method, most, payloads, wait_s, arguments, patient)
         each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
         return ActorFuture(node=node, method=method, reference=reference, payloads=each)
 
