@@ -141,6 +141,8 @@ class SimulatedCluster:
         actor.dead = True
         if actor.transport is not None:
             actor.transport.close()
+        if actor.name.startswith("transform") and actor.instance is not None:
+            actor.instance.close()  # or the stream would wait for it
         for _, references in actor.calls:
             self._complete(actor, references, error=NodeLost(f"{actor.name}: its process died"))
 

@@ -328,12 +328,12 @@ def timed_modules():
 
 
 @cache
-def clean_run(work):
+def clean_run(work, samples=SAMPLES):
     """Return the summary of a plain inline run with one learner."""
     with tempfile.TemporaryDirectory() as place:
         built = plan(small_config(Path(place), *work, "learners.count=1", text=CONFIG))
         summary = Run(built, make_run_folder(Path(place, "run"), ""), inline=True).go()
-    assert (summary["status"], summary["samples"]) == ("ended", SAMPLES), summary["reason"]
+    assert (summary["status"], summary["samples"]) == ("ended", samples), summary["reason"]
     return summary
 
 
