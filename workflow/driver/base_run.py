@@ -358,6 +358,7 @@ class BaseRun(ABC):
             self._wait()
             self.checkpointer.turn()
             self._supervise()
+        self.feed.release_snapshot()
         self._heartbeat.by_itself = True
 
     def _produce(self) -> None:

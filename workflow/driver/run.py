@@ -143,6 +143,7 @@ class Run(BaseRun):
         except (Exception, SystemExit) as e:
             self._heartbeat.by_itself = True
             self._stop.waiting = False
+            self.feed.release_snapshot()
             ending.save_after_error(
                 self, checkpointer, e, leave=leave, feed_failed=self._feed_failed
             )
@@ -150,6 +151,7 @@ class Run(BaseRun):
         except KeyboardInterrupt as e:
             if not isinstance(e, StopWaiting):
                 self._heartbeat.by_itself = True
+                self.feed.release_snapshot()
                 ending.save_after_abort(self, checkpointer)
             raise
         ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))

@@ -581,9 +581,13 @@ class InFlight:
 
     # ------------------------------------------------------------ checkpoints
 
-    def position(self) -> dict[str, Any]:
-        """Return the stream position that replay has reached. A resume rereads what follows."""
-        ahead = [*self.ready, *self.pending()]  # of replay
+    def position(self, inserted: Sequence[InFlightIteration] = ()) -> dict[str, Any]:
+        """Return the stream position of replay before the latest `inserted` iterations.
+
+        A resume rereads what follows.
+        """
+        finished = [*inserted, *self.ready]
+        ahead = [*finished, *self.pending()]  # of replay
         stream = self.stream
         after = self._highest
         if ahead:
@@ -601,7 +605,7 @@ class InFlight:
             "recent": [number for number in self._recent if number not in to_reread],
             "iterations": self.earlier + self.iterations - len(ahead),
             "held_out": self._held_out.state(ahead=chosen),
-            "bytes_ahead": vars(sum((iteration.bytes for iteration in self.ready), ByteCounts())),
+            "bytes_ahead": vars(sum((iteration.bytes for iteration in finished), ByteCounts())),
             "read_s": self.read_s,
             "compute_s": self.compute_s,
         }

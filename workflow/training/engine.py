@@ -87,6 +87,7 @@ class StepEngine(StepRecorder):
     def turn(self) -> None:
         """Start the next block if the learners and its first step's micro-batches are ready."""
         if self._group.busy():
+            self._prefetch()
             self._queue()
             return
         self._draining = False
@@ -209,8 +210,8 @@ class StepEngine(StepRecorder):
         wanted = math.ceil(wanted_s / review.step_s)
         self._length = min(self.planner.max_steps, wanted, GROWTH * self._length)
 
-    def _next_checkpoint(self) -> int:
-        due = _next_multiple(self.steps, self._config.learners.checkpoint_every)
+    def _next_checkpoint(self, after: int) -> int:
+        due = _next_multiple(after, self._config.learners.checkpoint_every)
         return min(due, self._config.limits.max_steps or due)
 
     def _next_pause(self) -> int:
@@ -218,7 +219,7 @@ class StepEngine(StepRecorder):
         pauses = [fault.at_step for fault in self._config.faults if fault.at_step > self.steps]
         if self._config.callbacks:
             pauses.append(_next_multiple(self.steps, self._config.validation.evaluate_every))
-        return min([self._next_checkpoint(), *pauses])
+        return min([self._next_checkpoint(self.steps), *pauses])
 
     def _block_length(self, first: int) -> int:
         """Divide the steps up to the next pause or validation evenly."""
@@ -236,7 +237,10 @@ class StepEngine(StepRecorder):
     def _prefetch(self) -> None:
         """Have the next blocks' batches drawn during this one, without enlarging a checkpoint."""
         if self.planner.max_steps > 1:
-            last = self._next_checkpoint() + self._config.replay.prefetch - 1
+            checkpoint = self._next_checkpoint(self.steps)
+            if self.feed.snapshot_for(checkpoint) is not None:
+                checkpoint = self._next_checkpoint(checkpoint)
+            last = checkpoint + self._config.replay.prefetch - 1
             horizon = self.steps + min(BLOCKS_AHEAD * self._length, self._room())
             self.feed.look_ahead(self.steps, min(horizon, last))
 

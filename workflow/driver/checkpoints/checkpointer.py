@@ -14,6 +14,7 @@ of their own before anything else is awaited; see `workflow.driver.checkpoints.e
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping
 from concurrent.futures import wait
@@ -109,6 +110,14 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self.best = BestCheckpoint(run, resumed or {})
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
+        # Otherwise the draws, or what the checkpoint decides, depend on the steps before it.
+        self._replay_leads = not (
+            run.inline
+            or self.best
+            or run.config.callbacks
+            or run.feed.wants_losses
+            or run.feed.pacing.most
+        )
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
         self._writing_step = steps
@@ -138,6 +147,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if self._writing is not None and self.best:
             wait([self._writing], WRITE_S)
         super().turn()
+        self._take_replay_early()
         self.storage.raise_if_failing()
 
     def finish(self) -> None:
@@ -234,6 +244,17 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         retry = steps > self._writing_step and self.storage.retry_due()
         return steps // self._every > self._taken or retry
 
+    def _take_replay_early(self) -> None:
+        """Let replay take its part of the next checkpoint, and draw for the steps after it."""
+        run = self._run
+        steps = run.training.steps
+        step = (steps // self._every + 1) * self._every
+        if not self._replay_leads or self._busy() or self._overdue():
+            return
+        is_last = step >= (run.config.limits.max_steps or math.inf)
+        if not (is_last or run.feed.snapshot_for(step)) and run.feed.can_take_snapshot(step):
+            self._take_replay(step)
+
     def _can_take(self) -> bool:
         run = self._run
         if not run.training.between_steps() or not run.learners.able():
@@ -270,7 +291,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             source=source.name,
             server_bytes=_copied_bytes_per_server(run),
             facts=describe_data(run),
-            losses=divergence.request_losses(run, source.node),
+            losses=divergence.request_losses(run, source.node, data.moments),
             check=self._request_check(source.node),
         )
         if self.best:
@@ -285,6 +306,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._expect(snapshot, source.node)
         for reducer in run.training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
+        if self._replay_leads and not final:  # with the samples and statistics of the checkpoint
+            run.validator.watch(run.executor, run.learners, data.step, data.moments)
         return snapshot
 
     def _request_check(self, learner: ActorHandle) -> ActorFuture | None:

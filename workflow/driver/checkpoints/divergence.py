@@ -10,16 +10,23 @@ from workflow.driver.context import RunContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
 from workflow.state.divergence import has_diverged
+from workflow.types import Array
 
 LOSS = "held_out_loss"  # key of checkpoint.json
 FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 
-def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFuture]:
-    """Ask for the held-out losses of the "first" and the "last" weights, if there are samples."""
-    if not run.validator.can_validate(run.feed.moments) or run.learners.initial_state is None:
+def request_losses(
+    run: RunContext, learner: ActorHandle, moments: Mapping[str, Array] | None = None
+) -> dict[str, ActorFuture]:
+    """Ask for the held-out losses of the "first" and the "last" weights, if there are samples.
+
+    By default, they are normalised with the latest statistics.
+    """
+    moments = run.feed.moments if moments is None else moments
+    if not run.validator.can_validate(moments) or run.learners.initial_state is None:
         return {}
-    windows = run.executor.keep(run.validator.periodic_request(run.feed.moments))
+    windows = run.executor.keep(run.validator.periodic_request(moments))
     return {
         "first": run.learners.validate(
             learner, "evaluate_windows", windows, run.learners.initial_state

@@ -6,10 +6,10 @@ moment although the run continues. A background thread writes the files, except 
 frames and of large replay buffers, which are written on the nodes of the replay shards; see
 `workflow.driver.checkpoints.shard_io`.
 
-When a checkpoint is due, the shards receive no new calls until their pending ones complete. This
-takes a few milliseconds and pauses neither the simulation nor its readers. If the previous one is
-still being written, a run on Ray takes it later. An inline run waits, so that the steps of its
-checkpoints do not depend on the disk.
+Replay may have taken its part earlier; see `workflow.training.replay.snapshot`. Otherwise the
+shards receive no new calls until their pending ones complete, which pauses neither the simulation
+nor its readers. If the previous checkpoint is still being written, a run on Ray takes the next one
+later. An inline run waits, so that the steps of its checkpoints do not depend on the disk.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from workflow.driver.context import DataContext
 from workflow.errors import BillowError
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
-from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import encode_json
 from workflow.state.ledger import LedgerTable
+from workflow.training.replay.snapshot import ReplaySnapshot
 from workflow.types import Array, Batch
 from workflow.utils.prefixes import with_prefixes
 from workflow.utils.tracebacks import describe_error
@@ -108,7 +109,8 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         if not self.due() or not self._can_take():
             return
         self._due_at = self._due_at or time.monotonic()
-        if not run.dispatcher.waits_for(run.feed.servers):
+        is_taken = run.feed.snapshot_for(run.training.steps) is not None
+        if is_taken or not run.dispatcher.waits_for(run.feed.servers):
             self._take(final=False)
 
     def finish(self) -> None:
@@ -172,25 +174,30 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         run = self._data
         due_at = self._due_at or time.monotonic()
         self._due_at = None
-        run.validator.windows.collect(run.executor, run.feed.held_out)
-        servers = run.feed.servers
-        data = DataSnapshot(
-            step=run.training.steps,
-            replay={
-                actor_index(one.name): run.executor.call(one, "state").reference for one in servers
-            },
-            batches=run.feed.batches(),
-            moments=run.feed.moments,
-            ledger=self._ledger.of(run.ledger),
-            held_out=run.validator.state(),
-            windows=run.ingest.in_flight.windows_state(),
-            plain=data_state(run),
-        )
-        snapshot = self._extend(data, final=final)
+        step = run.training.steps
+        replay = run.feed.snapshot_for(step) or self._take_replay(step)
+        try:
+            run.validator.windows.collect(run.executor, run.feed.held_out)
+            data = DataSnapshot(
+                step=step,
+                replay=replay.servers,
+                batches=replay.batches,
+                moments=replay.moments,
+                ledger=self._ledger.of(run.ledger),
+                held_out=run.validator.state(),
+                windows=replay.windows,
+                plain=data_state(run, replay),
+            )
+            snapshot = self._extend(data, final=final)
+        finally:
+            run.feed.release_snapshot()
         snapshot.wait_s = time.monotonic() - due_at
         self._snapshot = snapshot
-        for server in servers:
+        for server in run.feed.servers:
             self._expect(snapshot, server, self._timeout_s)
+
+    def _take_replay(self, step: int) -> ReplaySnapshot:
+        return self._data.feed.take_snapshot(step, self._data.ingest.in_flight.windows_state())
 
     def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""
@@ -238,12 +245,12 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
             dispatcher.turn(TURN_S)
 
 
-def data_state(run: DataContext) -> dict[str, Any]:
+def data_state(run: DataContext, replay: ReplaySnapshot) -> dict[str, Any]:
     """Return the counters and the stream position, the content of resume.json."""
     return {
         "training": run.training.state(),
-        "feed": run.feed.state(),
-        "position": run.ingest.in_flight.position(),
+        "feed": replay.scheduler,
+        "position": run.ingest.in_flight.position(replay.inserted),
         "unnumbered": [
             (stream, fate.value, why, boxes)
             for (stream, fate, why), boxes in run.ledger.unnumbered.items()

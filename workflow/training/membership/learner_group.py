@@ -258,7 +258,7 @@ class LearnerGroup(LearnerRegistry):
     def watch(self) -> None:
         """Replace stale learners that have been silent for too long, and reproduce any errors."""
         for member in list(self.members.values()):
-            if self._dispatcher.silent_s(member.behind) > self.silent_s:
+            if member.behind and self._dispatcher.silent_s(member.behind) > self.silent_s:
                 why = f"unresponsive for more than {self.silent_s:g} s"
                 self.lose(member.node, QuorumError(why))
         block_is_running = self._transfer.waiting is not None

@@ -27,7 +27,7 @@ from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher
+from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, actor_index
 from workflow.state.ledger import BoxOutcome
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
@@ -35,6 +35,7 @@ from workflow.training.replay.shard_requests import ShardRequests
 from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
+from workflow.training.replay.snapshot import MAX_INSERTED, ReplaySnapshot
 from workflow.types import Array, Batch, Key
 from workflow.utils.prefixes import with_prefixes
 
@@ -85,6 +86,7 @@ class BatchScheduler:
         self._executor = driver.executor
         self._ledger = driver.ledger
         self._journal = driver.journal
+        self._dispatcher = driver.dispatcher
         self._normaliser = normaliser
         self._prepare = prepare
         self._lag = lag
@@ -95,6 +97,7 @@ class BatchScheduler:
         self.held_out: list[list[Any]] = []
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self.resting = 0
+        self._snapshot: ReplaySnapshot | None = None
         self._prepared: deque[PreparedStep] = deque()
         self._in_training = 0  # the first so many prepared steps are with the learners
         self._batches_made = 0  # steps that were drawn in total
@@ -113,7 +116,9 @@ class BatchScheduler:
             )
             for parts in self._groups.members
         ]
-        self._requests = ShardRequests(driver, self._groups, self._servers, lambda: self.moments)
+        self._requests = ShardRequests(
+            driver, self._groups, self._servers, lambda: self.moments, self._after_snapshot
+        )
         self._checked = self.servers  # the actors when `redraw_lost` last ran
 
     @property
@@ -146,7 +151,10 @@ class BatchScheduler:
 
     def _period(self) -> int:
         """Return a number that grows whenever a sample may have been named in vain."""
-        return self._unused + sum(server.generation for server in self._servers)
+        return self._unused + self._restorations()
+
+    def _restorations(self) -> int:
+        return sum(server.generation for server in self._servers)
 
     # ------------------------------------------------------------ inserting and drawing
 
@@ -154,6 +162,8 @@ class BatchScheduler:
         """Insert iterations from `ready` and draw, until nothing is due or the queue is full."""
         self.discard_lost()
         self._draw_repeated()
+        if self._snapshot is not None and len(self._snapshot.inserted) >= MAX_INSERTED:
+            ready = deque()
         if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
             if not self.pacing.holds(len(ready)):
                 self._insert(ready)
@@ -256,20 +266,23 @@ class BatchScheduler:
 
     def _enter(self, iteration: InFlightIteration) -> None:
         """Update the ledger, moments and pacing for an iteration before it is inserted."""
+        if self._snapshot is not None:
+            self._snapshot.note_inserted(iteration)
         if iteration.held_out:
-            self.held_out.append([samples for pack in iteration.packs for samples in pack.values()])
+            lists = [samples for pack in iteration.packs for samples in pack.values()]
+            self._after_snapshot(partial(self.held_out.append, lists))
             for key in iteration.made:
                 self._ledger.end(key, BoxOutcome.HELD_OUT)
             return
         if self._normaliser is not None:
             measured = [iteration.moments[key] for key in sorted(iteration.moments)]
             self.moments = merge_all(self._normaliser, self.moments, measured)
-        self._on_insert(iteration.fingerprints.get(key, UNKNOWN) for key in iteration.made)
+        fingerprints = [iteration.fingerprints.get(key, UNKNOWN) for key in iteration.made]
+        self._after_snapshot(partial(self._on_insert, fingerprints))
         shards = [iteration.shards[key.box] for key in iteration.made]
         self.pacing.insert(shards)
-        self._journal.write(
-            "sample/insert", value=len(shards), step=iteration.number, time_s=iteration.time_s
-        )
+        event = {"value": len(shards), "step": iteration.number, "time_s": iteration.time_s}
+        self._after_snapshot(partial(self._journal.write, "sample/insert", **event))
 
     # ------------------------------------------------------------ the queue of steps
 
@@ -347,6 +360,7 @@ class BatchScheduler:
 
     def skip_to(self, step: int) -> None:
         """Continue with a later step, without reducing the steps that the samples call for."""
+        self.release_snapshot()
         self.pacing.extra += step - self.next_step
         self._prepared.clear()
         self._unused += 1
@@ -355,6 +369,7 @@ class BatchScheduler:
 
     def cancel_due_steps(self) -> None:
         """Take no step until new samples arrive, because replay is empty."""
+        self.release_snapshot()
         self._batches_made = self._batches_before = self.next_step
         self._prepared.clear()
         self._unused += 1
@@ -394,6 +409,8 @@ class BatchScheduler:
 
         They are checked after a shard was replaced, or if a loss is `suspected`.
         """
+        if suspected:
+            self.release_snapshot()
         before = self._checked
         self._checked = self.servers
         must_discard = self._requests.by_reference  # or a new draw could have lost frames again
@@ -433,22 +450,73 @@ class BatchScheduler:
 
     # ------------------------------------------------------------ checkpoints
 
-    def state(self) -> dict[str, Any]:
-        """Return the JSON-compatible state. Call this after all shards have replied."""
+    def can_take_snapshot(self, step: int) -> bool:
+        """Return whether all steps before this one are drawn, and the shards have replied."""
+        if self._batches_made < step or self.next_step < self._repeats_until:
+            return False
+        return not (self._requests.unsent or self._dispatcher.waits_for(set(self.servers)))
+
+    def take_snapshot(self, step: int, windows: Mapping[str, Array]) -> ReplaySnapshot:
+        """Take the snapshot for a checkpoint, and keep it until `release_snapshot`.
+
+        Args:
+            step: That of the checkpoint. The shards must have replied to all calls.
+            windows: The time windows' state before the next iteration that is to be inserted.
+        """
+        self.release_snapshot()
+        states = {
+            actor_index(server.name): self._executor.call(server, "state").reference
+            for server in self.servers
+        }
+        self._snapshot = ReplaySnapshot(
+            step=step,
+            servers=states,
+            batches=self.batches(step),
+            moments=self.moments,
+            scheduler=self.state(step),
+            windows=windows,
+            restorations=self._restorations(),
+        )
+        return self._snapshot
+
+    def snapshot_for(self, step: int) -> ReplaySnapshot | None:
+        """Return the snapshot that is kept, if it is for this step and no server has failed."""
+        snapshot = self._snapshot
+        if snapshot is None or snapshot.step != step:
+            return None
+        return snapshot if snapshot.restorations == self._restorations() else None
+
+    def release_snapshot(self) -> None:
+        """Forget any snapshot, and do what has waited for it."""
+        snapshot = self._snapshot
+        self._snapshot = None
+        for action in snapshot.deferred if snapshot else ():
+            action()
+
+    def _after_snapshot(self, action: Callable[[], object]) -> None:
+        """Do something that the pending checkpoint must not include."""
+        if self._snapshot is None:
+            action()
+        else:
+            self._snapshot.deferred.append(action)
+
+    def state(self, since: int = 0) -> dict[str, Any]:
+        """Return the JSON-compatible state from a step on, after all shards have replied."""
         return {
             "pacing": self.pacing.state(),
             "made": self._batches_made,
             "rewound": self.rewound,
             "repeats_until": self._repeats_until,
-            "prepared": [*map(_describe, self._prepared)],
+            "prepared": [_describe(one) for one in self._prepared if one.step >= since],
             "losses": [(step, [*by_shard.items()]) for step, by_shard in self.losses.items()],
         }
 
-    def batches(self) -> dict[str, Any]:
-        """Return references to the prefetched micro-batches, keyed by "step/index"."""
+    def batches(self, since: int = 0) -> dict[str, Any]:
+        """Return references to the micro-batches from a step on, keyed by "step/index"."""
         return {
             f"{prepared.step}/{part}": batch
             for prepared in self._prepared
+            if prepared.step >= since
             for part, batch in prepared.batches.items()
         }
 

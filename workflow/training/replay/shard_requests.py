@@ -29,6 +29,7 @@ class ShardRequests:
         groups: The shards of each server.
         servers: By group.
         moments: Returns the current statistics, for draws that are repeated.
+        after_snapshot: Calls a function now, or once the pending checkpoint has been taken.
 
     Attributes:
         unsent: The work for every shard that `flush` sends in one call per server.
@@ -43,11 +44,13 @@ class ShardRequests:
         groups: ShardGroups,
         servers: Sequence[ShardSupervisor],
         moments: Callable[[], Mapping[str, Array]],
+        after_snapshot: Callable[[Callable[[], object]], None],
     ) -> None:
         self._driver = driver
         self._groups = groups
         self._servers = servers
         self._moments = moments
+        self._after_snapshot = after_snapshot
         self.unsent: list[ShardWork] = []
         self.latest: StepDraw | None = None
         self.by_reference = False
@@ -173,7 +176,6 @@ class ShardRequests:
 
     def _filled(self, fills: Mapping[int, FillReport]) -> None:
         journal = self._driver.journal
-        ledger = self._driver.ledger
         for part, report in fills.items():
             if report.by_reference:
                 self.by_reference = True
@@ -184,9 +186,14 @@ class ShardRequests:
             journal.write("replay/fill", part=part, **fill)
             if report.ages is not None:
                 journal.write("replay/ages", part=part, **report.ages)
-            ledger.untrained(report.evicted_unseen, by=f"shard-{part}", why=EVICTED)
-            for key, why in report.refused:
-                ledger.untrained([key], by=f"shard-{part}", why=why)
+            if report.evicted_unseen or report.refused:
+                self._after_snapshot(partial(self._enter_untrained, part, report))
+
+    def _enter_untrained(self, part: int, report: FillReport) -> None:
+        ledger = self._driver.ledger
+        ledger.untrained(report.evicted_unseen, by=f"shard-{part}", why=EVICTED)
+        for key, why in report.refused:
+            ledger.untrained([key], by=f"shard-{part}", why=why)
 
 
 def _losses_by_shard(draws: Sequence[Draw]) -> dict[int, dict[int, Sequence[BatchLoss]]]:
