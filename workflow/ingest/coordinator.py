@@ -290,7 +290,7 @@ class IngestCoordinator:
                 self._give_work(reader)
 
     def _shared_lease(self) -> Lease | None:
-        if self.status.producer_state is not None:  # the supervisor waits for all calls to end
+        if self._nothing_left():  # the supervisor waits for all calls to end
             return None
         return self._leases.shared(self.readers)
 

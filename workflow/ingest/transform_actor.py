@@ -175,7 +175,8 @@ class TransformActor:
         if polled is None:
             return None
         lists = len(self._groups) if share is None else share.lists
-        request = polled.iteration and self._own_request(polled.iteration, slots, share)
+        info = polled.iteration
+        request = None if info is None else self._own_request(info, slots, share)
         if request is None or len(request.groups) > lists:
             return (polled, *([] for _ in range(lists + slots)))
         polled.transformed, *payloads = self.transform(request)
