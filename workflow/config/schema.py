@@ -80,7 +80,8 @@ class TransformsConfig(ConfigSection):
     prefetch: Count = Field(
         4,
         description="Number of transformed iterations that may wait for the replay buffer. For "
-        "such small files, the default is 32.",
+        "such small files, the default is 32. Many readers may exceed it; see "
+        "[leases](architecture.md#leases).",
     )
     timeout_s: Seconds = Field(
         20.0, description="Seconds before an unresponsive transform actor is replaced."
