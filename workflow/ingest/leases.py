@@ -5,8 +5,9 @@ can therefore compute its own boxes. A *lease* allows it that for a number of it
 driver records them afterwards. Any change of the readers ends the leases, and iterations are
 assigned one by one until all readers are in sync again.
 
-A reader that dies takes its share of the leased iterations with it. A lease has at most half as
-many iterations as there are readers, so that this is at most the size of one iteration.
+A reader that fails loses its share of up to two leases, or of `transforms.prefetch` iterations if
+those are more. A lease has at most half as many iterations as there are readers. Two leases
+therefore cost the boxes of one iteration if these are divided evenly, and otherwise more.
 """
 
 from __future__ import annotations
