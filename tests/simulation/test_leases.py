@@ -93,6 +93,15 @@ def test_a_failed_reader_costs_at_most_the_boxes_of_one_output(tmp_path, leased,
     assert leased["iterations"] > OUTPUTS / 3
 
 
+@pytest.mark.parametrize(("boxes", "most"), [(1, 4), (5, 5)])  # 4 is `transforms.prefetch`
+def test_a_frozen_reader_loses_no_more_if_some_readers_have_no_box(tmp_path, boxes, most):
+    work = (*WORK, f"source.producer.count={boxes}", "replay.batches_per_sample=2")
+    settings = (*SETTINGS, "transforms.count=8")
+    fault = Fault(6 * boxes, 0.0, "transform-0", 60.0)
+    summary, _ = run(replace(CALM, work=work, settings=settings, faults=(fault,)), tmp_path)
+    assert 0 < summary["ledger"]["lost"] <= most
+
+
 def test_readers_join_and_leave_without_a_loss(tmp_path, monkeypatch, leased):
     turn, changes = IngestCoordinator.turn, []
 

@@ -17,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import Any
@@ -72,7 +73,7 @@ class SteadyDeal:
     hosts: Hosts
     since: int
     until: int
-    largest_share: float = 1.0
+    largest_share: Fraction = Fraction(1)
     lists: int = 1
 
 
@@ -302,7 +303,7 @@ class InFlight:
         self.steady_deal.until = max(self.steady_deal.until, position)
         if iteration.waiting:
             most_boxes = max(map(len, iteration.waiting.values()))
-            self.steady_deal.largest_share = most_boxes / len(iteration.shards)
+            self.steady_deal.largest_share = Fraction(most_boxes, len(iteration.shards))
 
     def _slots_for(self, info: IterationInfo) -> int:
         """Return the number of objects for the large arrays of a whole iteration."""

@@ -6,8 +6,7 @@ driver records them afterwards. Any change of the readers ends the leases, and i
 assigned one by one until all readers are in sync again.
 
 A reader that fails loses its share of up to two leases, or of `transforms.prefetch` iterations if
-those are more. A lease has at most half as many iterations as there are readers. Two leases
-therefore cost the boxes of one iteration if these are divided evenly, and otherwise more.
+those are more. A lease is so short that the largest share of two is at most one iteration's boxes.
 """
 
 from __future__ import annotations
@@ -75,6 +74,8 @@ class Leases:
             return None
         fitting = LEASE_BYTES / max(1.0, in_flight.result_bytes * deal.largest_share)
         length = min(self._longest, len(readers) // 2, int(fitting))
+        if not isinstance(self._assignment, assignments.Broadcast):  # which loses no box
+            length = min(length, int(1 / (2 * deal.largest_share)))
         if length < 2 or not all(reader.is_steady() for reader in readers.values()):
             return None
         if deal.hosts != {name: reader.host for name, reader in readers.items()}:
