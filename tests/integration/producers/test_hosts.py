@@ -35,11 +35,13 @@ PATIENCE_S = 90.0
 
 @pytest.fixture
 def port(monkeypatch):
-    """A port that is free, and the token in the environment."""
+    """A port that only a listener which names it can get, and the token in the environment."""
     monkeypatch.setenv("BILLOW_TOKEN", TOKEN)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
 
 
 @pytest.fixture
@@ -223,7 +225,7 @@ def test_a_wrong_token_is_refused_and_the_producer_waits_on(endless, joins, monk
     stranger = joins()
     assert stranger.code() == 2
     assert "the token is wrong. Use the one that the producer printed" in stranger.said
-    assert "was refused: its token is wrong" in producer.said
+    producer.says("was refused: its token is wrong")
     monkeypatch.setenv("BILLOW_TOKEN", TOKEN)
     assert joins().code() == 0
     assert producer.code() == 0
