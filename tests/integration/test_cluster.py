@@ -151,7 +151,8 @@ def test_a_job_outlives_its_driver_its_head_its_restart_budget_and_a_neighbour(s
 
 def test_a_run_finishes_when_a_worker_host_loses_power(site):
     site.environment["RAY_health_check_failure_threshold"] = "2"
-    folder, _ = submit(site, SHIPPED, "--nodes", 2, "--no-check", "source.producer.rate_hz=2")
+    settings = "source.producer.rate_hz=2", "replay.batches_per_sample=4"
+    folder, _ = submit(site, SHIPPED, "--nodes", 2, "--no-check", *settings)
     wait_for_event(folder, "reduce/update")
     site.unplug("n2")  # its connections are never closed
     site.power_off("n2")

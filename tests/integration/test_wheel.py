@@ -147,7 +147,8 @@ def test_a_run_on_ray_records_picongpu_and_resumes_from_its_archive(executable, 
         "source.stream.engine=zarr",
         f"source.contact={archive}",
     ]
-    for out, source in {"from-producer": [], "from-archive": from_archive}.items():
+    # The test above resumes from the producer on Ray.
+    for out, source in {"from-producer": ["--inline"], "from-archive": from_archive}.items():
         resumed = run(out, "--resume", "stopped", *source, "limits.max_steps=null")
         assert resumed["status"] == "ended"
         assert resumed["training_steps"] == whole["training_steps"]
