@@ -7,7 +7,8 @@ JOBS ?= 2
 # Tests start hundreds of interpreters, which must be allowed to cache their bytecode.
 TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
-IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
+FORKS = --forks
+IN_PARALLEL = $(FORKS) -n $(JOBS) --dist loadfile --no-loadscope-reorder
 SERIAL_FILES = $(shell grep -rl --include='test_*.py' mark.serial tests)
 SKIP = --skip-unchanged
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
@@ -26,6 +27,7 @@ test-slow: kernels
 	$(PYTEST) $(SKIP) -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
 
 test-all: SKIP =
+test-all: FORKS =
 test-all: docs test test-slow
 	.ci/versions
 

@@ -15,7 +15,9 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 
-pytest_plugins = ["tests.support.schedule", "tests.support.unchanged"]
+pytest_plugins = [
+    f"tests.support.{name}" for name in ("failures", "forks", "schedule", "unchanged")
+]
 
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -35,6 +37,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "serial: measures time or memory; run alone by `make test-slow`"
     )
+    config.addinivalue_line("markers", "no_forks: needs new interpreters, even with --forks")
 
 
 def pytest_collection_finish() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from workflow.state.journal import read_journal
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
 
 CONFIG = """
 name: full

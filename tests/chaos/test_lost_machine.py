@@ -5,9 +5,7 @@ Here two of Ray's nodes on one machine, each with an object store of its own.
 
 import signal
 import subprocess
-import sys
 import time
-from pathlib import Path
 
 import pytest
 from ray.cluster_utils import Cluster
@@ -15,6 +13,7 @@ from ray.cluster_utils import Cluster
 import workflow
 from benchmarks.streaming import frame_counts
 from tests.support import large_frames
+from tests.support.command_line import BILLOW
 from tests.support.runs import SMALL, small_config
 from workflow.runtime import ray_start
 from workflow.runtime.ray_private import fork_server
@@ -80,8 +79,7 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
         *how,
         "cluster.cpus={learner: 1, shard: 1, transform: 1, reducer: 1}",
     ]
-    billow = Path(sys.executable).with_name("billow")
-    command = [billow, "run", tmp_path / "small.yaml", "--plain", "--out", folder, *options]
+    command = [*BILLOW, "run", tmp_path / "small.yaml", "--plain", "--out", folder, *options]
     with subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True) as run:
         while not any(e["event"] == "reduce/update" for e in events(folder)):
             assert run.poll() is None, run.communicate()[0]

@@ -62,11 +62,12 @@ def run(tmp_path):
     (tmp_path / "own.py").write_text(MODULE)
     (tmp_path / "run.yaml").write_text(CONFIG)
 
-    def start(*overrides, before="true", agents="pass", **variables):
-        (tmp_path / "sitecustomize.py").write_text(AGENTS.replace("BEHAVIOUR", agents))
+    def start(*overrides, before="", agents="", **variables):
+        if agents:
+            (tmp_path / "sitecustomize.py").write_text(AGENTS.replace("BEHAVIOUR", agents))
         environment = python_environment() | variables
         environment["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{environment['PYTHONPATH']}"
-        command = ["bash", "-c", f'{before} && exec "$@"', "bash", *BILLOW]
+        command = ["bash", "-c", f'{before} && exec "$@"', "bash", *BILLOW] if before else BILLOW
         if before.startswith("mount"):
             if subprocess.run([*MOUNTING, "true"]).returncode:
                 pytest.skip("needs mount namespaces")

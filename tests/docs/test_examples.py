@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import subprocess
 import sys
 import time
 import urllib.request
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.slow
 
 TUTORIAL = DOCS / "tutorial.md"
 RUNNABLE = ("sh", "python")
+PLAIN_COMMAND = re.compile(r"(billow|python) [^&|<>;$]+")
 
 # The generated config reference only illustrates syntax; its command is parsed, not run.
 GUIDES = [
@@ -43,6 +45,21 @@ FRAGMENTS = [
 ]
 
 
+def commands_of(language, code, folder, programs):
+    """Yield the commands that run a block. Plain ones need no shell, so they can be forks."""
+    python = programs / "python"
+    lines = code.replace("\\\n", "").splitlines()
+    if language == "python":
+        yield [python, "-c", code]
+    elif python == Path(sys.executable) and all(map(PLAIN_COMMAND.fullmatch, lines)):
+        for line in lines:
+            expand = ["bash", "-c", f"printf '%s\\n' {line}"]
+            program, *words = subprocess.check_output(expand, cwd=folder, text=True).splitlines()
+            yield [python, *([] if program == "python" else [programs / program]), *words]
+    else:
+        yield ["bash", "-euo", "pipefail", "-c", code]
+
+
 def follow(page, folder, programs, **variables):
     """Save the files of a page and execute its other blocks, with `programs` first in PATH.
 
@@ -56,10 +73,11 @@ def follow(page, folder, programs, **variables):
         if file := file_name(code):
             (folder / file).write_text(code)
         elif language in RUNNABLE:
-            command = ["bash", "-euo", "pipefail"] if language == "sh" else [programs / "python"]
-            with started(folder, "-c", code, command=command, **options) as process:
-                assert process.wait(timeout=300) == 0, f"{code}\n{process.output()}"
-            printed.append(process.output())
+            printed.append("")
+            for command in commands_of(language, code, folder, programs):
+                with started(folder, command=command, **options) as process:
+                    assert process.wait(timeout=300) == 0, f"{code}\n{process.output()}"
+                printed[-1] += process.output()
     return printed
 
 

@@ -18,6 +18,8 @@ from workflow.cli.app import main
 from workflow.config.examples import example_names
 from workflow.utils.install import install_command
 
+pytestmark = pytest.mark.no_forks
+
 
 def python(program, **options):
     return subprocess.run(

@@ -69,6 +69,7 @@ def test_every_config_is_valid(config, monkeypatch):
 @pytest.mark.parametrize(
     "stored", [file.parent.name for file in sorted(HERE.glob("*/program.py"))], indirect=True
 )
+@pytest.mark.no_forks
 def test_a_released_program_gets_the_same_results_from_its_data(stored, request):
     program = HERE / request.node.callspec.params["stored"] / "program.py"
     subprocess.run([sys.executable, program, "open"], cwd=stored, check=True)

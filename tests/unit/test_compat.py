@@ -27,6 +27,8 @@ from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.training.validation.validator import Validator
 
+pytestmark = pytest.mark.no_forks
+
 ROOT = Path(__file__).parents[2]
 
 

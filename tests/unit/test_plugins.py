@@ -132,6 +132,7 @@ def test_a_program_that_came_with_a_run_folder_is_not_run(tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.no_forks
 def test_what_lies_in_the_current_folder_is_found_and_replaces_nothing(tmp_path):
     """By the command, and by the processes that it starts."""
     for name in ("json", "numpy", "yaml", "openpmd_api", "adios2"):

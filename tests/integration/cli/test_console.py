@@ -78,6 +78,7 @@ def commands(block):
 
 
 @pytest.mark.filterwarnings("ignore:.*from the network")
+@pytest.mark.no_forks  # PyTorch must get the stream of the live table for its log
 def test_warnings_stay_on_a_terminal_and_ctrl_c_is_answered_while_the_run_is_busy():
     with on_a_terminal(*RUN, *WARN, "--inline", "source.producer.hang=true") as terminal:
         terminal.read_until("hanging")

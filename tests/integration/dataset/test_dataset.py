@@ -51,7 +51,7 @@ def config_of(contact):
 
 @contextmanager
 def python(*arguments, **options):
-    env = python_environment() | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    env = python_environment() | {"GLOO_SOCKET_IFNAME": "lo"}
     env["PYTHONPATH"] = f"{ROOT}{os.pathsep}{env['PYTHONPATH']}"
     with subprocess.Popen([sys.executable, *arguments], env=env, **options) as process:
         try:

@@ -22,6 +22,8 @@ from workflow.runtime.ray_private import guards
 from workflow.runtime.ray_private.versions import is_tested
 from workflow.utils.processes import is_alive, new_ray_credentials, python_environment
 
+pytestmark = pytest.mark.no_forks
+
 tuned = pytest.mark.skipif(not is_tested(), reason="this Ray starts in its ordinary way")
 UNTESTED = "from workflow.runtime.ray_private import versions; versions.TESTED = ()\n"
 either_start = pytest.mark.parametrize(

@@ -141,6 +141,7 @@ def test_a_missing_transport_is_named_with_the_remedy(tmp_path, transport, capfd
     assert "DataPlane" not in capfd.readouterr().err
 
 
+@pytest.mark.no_forks
 def test_the_imports_of_a_readers_helper_do_not_count_against_the_timeout(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(
         "import sys, time\n"

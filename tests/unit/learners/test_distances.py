@@ -135,6 +135,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 < room)
 
 
 @pytest.mark.slow
+@pytest.mark.no_forks
 def test_chamfer_of_the_papers_size_takes_less_than_half_a_gibibyte():
     """The matrix of all distances alone would take 0.46 GiB, and its gradient as much again."""
     done = subprocess.run([sys.executable, "-c", PAPER_SIZE], capture_output=True, text=True)

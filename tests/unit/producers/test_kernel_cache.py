@@ -10,6 +10,8 @@ import pytest
 
 import producers
 
+pytestmark = pytest.mark.no_forks
+
 PACKAGE = Path(producers.__file__).parent
 
 

@@ -15,6 +15,8 @@ from workflow.runtime.ray_private.launcher import AGENT, WORKER
 from workflow.runtime.ray_private.launcher import __file__ as LAUNCHER
 from workflow.utils.processes import python_environment
 
+pytestmark = pytest.mark.no_forks
+
 SCRIPT = """
 import json, os, sys
 forked = "numpy.random" in sys.modules

@@ -13,6 +13,8 @@ from workflow.runtime import dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.runtime.ray_private import launcher
 
+pytestmark = pytest.mark.no_forks
+
 
 @pytest.mark.parametrize(("parent", "code"), [(os.getpid, 0), (os.getppid, 3)])
 def test_a_process_exits_if_its_parent_changed_before_it_could_check(parent, code):
