@@ -343,23 +343,25 @@ class BaseRun(ABC):
         """Give every component its turn until the run is over. None of them blocks on Ray."""
         assert self.checkpointer is not None
         self._heartbeat.by_itself = False
-        while not self._finished():
-            self._produce()
-            # Inline, compiling and opening the stream block this thread, so a signal may raise.
-            self._stop.waiting = self.inline and self._nothing_to_save()
-            if self._may_train():
-                self.training.turn()  # the learners need not wait while batches are requested
-                self._feed()
-                if not self._at_step_limit():  # a turn can finish a step without any call
-                    self.training.turn()
-            self.ingest.turn()
-            self._stop.waiting = False
-            self.meter.turn(waiting=self.training.between_steps())
-            self._wait()
-            self.checkpointer.turn()
-            self._supervise()
-        self.feed.release_snapshot()
-        self._heartbeat.by_itself = True
+        try:
+            while not self._finished():
+                self._produce()
+                # Inline, compiling and opening a stream block this thread, so a signal may raise.
+                self._stop.waiting = self.inline and self._nothing_to_save()
+                if self._may_train():
+                    self.training.turn()  # the learners need not wait while batches are requested
+                    self._feed()
+                    if not self._at_step_limit():  # a turn can finish a step without any call
+                        self.training.turn()
+                self.ingest.turn()
+                self._stop.waiting = False
+                self.meter.turn(waiting=self.training.between_steps())
+                self._wait()
+                self.checkpointer.turn()
+                self._supervise()
+        finally:
+            self._heartbeat.by_itself = True
+            self.feed.release_snapshot()
 
     def _produce(self) -> None:
         """Step an inline producer. A stop request interrupts it, as its step may take hours."""

@@ -141,17 +141,13 @@ class Run(BaseRun):
                 raise StopWaiting  # the learners may never get their resources
             Conclusion(self, checkpointer, leave=leave, watch_faults=self._faults.turn).carry_out()
         except (Exception, SystemExit) as e:
-            self._heartbeat.by_itself = True
             self._stop.waiting = False
-            self.feed.release_snapshot()
             ending.save_after_error(
                 self, checkpointer, e, leave=leave, feed_failed=self._feed_failed
             )
             raise
         except KeyboardInterrupt as e:
             if not isinstance(e, StopWaiting):
-                self._heartbeat.by_itself = True
-                self.feed.release_snapshot()
                 ending.save_after_abort(self, checkpointer)
             raise
         ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))
