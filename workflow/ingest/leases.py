@@ -72,7 +72,7 @@ class Leases:
         deal = in_flight.steady_deal
         if deal is None or not in_flight.allows_leases():
             return None
-        fitting = LEASE_BYTES / max(1.0, in_flight.result_bytes * deal.largest_share)
+        fitting = LEASE_BYTES / max(1.0, float(in_flight.result_bytes * deal.largest_share))
         length = min(self._longest, len(readers) // 2, int(fitting))
         if not isinstance(self._assignment, assignments.Broadcast):  # which loses no box
             length = min(length, int(1 / (2 * deal.largest_share)))
