@@ -26,6 +26,8 @@ import pytest
 
 import producers  # noqa: F401  (it sets a variable for Numba, which the templates must have too)
 from tests.support.fork_template import MESSAGE_BYTES, Request
+from workflow.runtime.ray_private.fork_server_main import READ_ON_IMPORT
+from workflow.utils.descendants import SET_CHILD_SUBREAPER
 
 LIGHT = (
     "workflow.cli.app",
@@ -40,31 +42,30 @@ NEEDS_TORCH = re.compile(
     r"|(billow|workflow\.cli)[ .](run|resume|check|evaluate|export|infer|replay-step)"
 )
 ABOUT_IMPORTS = re.compile(r"sys\.(modules|meta_path)")
-READ_ON_IMPORT = re.compile(
-    "PYTHON(?!PATH|BREAKPOINT)|LANG|LC_|LD_|GLIBC_|MALLOC_|NPY_|NUMBA_|OMP_|MKL_|OPENBLAS_"
-    "|TORCH_|TORCHDYNAMO_|PYTORCH_|ATEN_|DNNL_|ONEDNN_"
+READ_AT_START = re.compile(
+    "|".join(["PYTHON(?!PATH|BREAKPOINT)", "LANG", "LC_", "NUMBA_", *READ_ON_IMPORT])
 )
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_AS, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE)
-SET_SUBREAPER, GET_SUBREAPER = 36, 37  # options of prctl
+GET_CHILD_SUBREAPER = 37  # prctl option
 
 new_interpreter = subprocess._fork_exec
 templates = {}  # by their modules
 
 
 def import_settings(environment):
-    variables = {name: text for name, text in environment.items() if READ_ON_IMPORT.match(name)}
+    variables = {name: text for name, text in environment.items() if READ_AT_START.match(name)}
     return variables, os.sched_getaffinity(0)
 
 
 @contextmanager
 def adopting_orphans():
     prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
-    prctl(GET_SUBREAPER, ctypes.byref(before))
-    prctl(SET_SUBREAPER, 1)
+    prctl(GET_CHILD_SUBREAPER, ctypes.byref(before))
+    prctl(SET_CHILD_SUBREAPER, 1)
     try:
         yield
     finally:
-        prctl(SET_SUBREAPER, before.value)
+        prctl(SET_CHILD_SUBREAPER, before.value)
 
 
 class Template:
