@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.streaming import stream_memory
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
 
 MB = 1e6
 CONSTANT = 4 * MB  # sizes of malloc's pieces, and what is small
