@@ -5,12 +5,15 @@ Test for one with `workflow.transform_abilities.supports`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sized
 from typing import Protocol
 
 from workflow.protocols import Producer
 from workflow.transform_abilities import supports
 from workflow.types import Member
+
+log = logging.getLogger(__name__)
 
 
 class ListsOutputs(Producer, Protocol):
@@ -45,6 +48,18 @@ def close_iterations(iterations: object) -> None:
     """Close a result of `Producer.iterations`, if it `Closes`."""
     if supports(iterations, Closes):
         iterations.close()
+
+
+def discard_iterations(iterations: object) -> None:
+    """Close iterations that are no longer needed, and only log an error in their clean-up.
+
+    Never leave them to the garbage collector. It would run the clean-up, and with it the change of
+    `GlobalState`, in the middle of other code in any thread, which can crash Python 3.11.
+    """
+    try:
+        close_iterations(iterations)
+    except Exception:  # a plug-in may raise anything
+        log.info("A producer failed to clean up.", exc_info=True)
 
 
 def member_of(arrival: object) -> Member | None:

@@ -59,3 +59,17 @@ def described(seed):
             "inflow": np.float32(step),
             "particles": {"e": {"position": position}},
         }
+
+
+RUNNING = set()  # an entry for each generator `tracked` that has not cleaned up
+
+
+def tracked(a, fails_to_close=False):
+    entry = object()
+    RUNNING.add(entry)
+    try:
+        yield from ramp(a, 0, outputs=40)
+    finally:
+        RUNNING.remove(entry)
+        if fails_to_close:
+            raise OSError("cannot clean up")

@@ -12,6 +12,7 @@ from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import Output
 from workflow.ensemble.members import MemberProducer
 from workflow.errors import NodeLost
+from workflow.source_abilities import discard_iterations
 from workflow.streams.generator import is_generator
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.layout import build_layout
@@ -57,8 +58,5 @@ class ProducerFeed:
         return self._state
 
     def close(self) -> None:
-        try:
-            with self._isolated():
-                self._iterations.close()
-        except Exception:  # its outputs are no longer needed
-            log.info("A member failed to clean up.", exc_info=True)
+        with self._isolated():
+            discard_iterations(self._iterations)

@@ -136,10 +136,14 @@ class MemberActor:
 
     def close(self) -> None:
         """Close all feeds."""
-        for number in list(self._feeds):
-            self._close(number)
+        self.close_producers()
         close_idle_helpers()
         self._held.clear()
+
+    def close_producers(self) -> None:
+        """See `workflow.runtime.executor.HoldsProducers`."""
+        for number in list(self._feeds):
+            self._close(number)
 
     def _close(self, number: int) -> None:
         if number in self._feeds:

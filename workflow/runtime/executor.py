@@ -325,6 +325,13 @@ class Executor(Protocol):
     def close(self) -> None: ...
 
 
+@runtime_checkable
+class HoldsProducers(Protocol):
+    """An actor that steps producers. Inline, they would outlive it."""
+
+    def close_producers(self) -> None: ...
+
+
 class InlineExecutor:
     """Runs all actors synchronously in the calling thread. Seeded runs are reproducible.
 
@@ -447,6 +454,8 @@ class InlineExecutor:
 
     def kill(self, node: ActorHandle) -> None:
         self._dead.add(node)
+        if isinstance(node.engine, HoldsProducers):
+            node.engine.close_producers()
 
     def exclude(self, node: ActorHandle, *, whole_host: bool) -> Exclusion:
         return Exclusion()

@@ -8,13 +8,11 @@ import time
 import pytest
 import yaml
 
-pytestmark = pytest.mark.usefixtures("ray_session")
-
 ITERATIONS, BOXES = 24, 2
 
 
 @pytest.fixture
-def run_slow(run_light, small_yaml):
+def run_slow(run_light, small_yaml, ray_session):
     """run_slow(on_full=..., ...): a fast producer of 24 iterations in front of slow transforms."""
 
     def _run(*overrides, seconds=0.1, pace_s=0.0, iterations=ITERATIONS, on_turn=None, **stream):

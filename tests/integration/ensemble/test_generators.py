@@ -20,6 +20,7 @@ from workflow.driver.run import Run
 from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.history import journal_path
 from workflow.errors import NodeLost
+from workflow.garbage import collection_paused
 from workflow.ingest.member_actor import MemberActor
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
@@ -207,6 +208,19 @@ def test_outputs_that_are_not_repeated_count_as_lost(tmp_path, monkeypatch, retr
     summary = run_with_deaths(settings, tmp_path / "run", {2}, monkeypatch)
     assert (summary["status"], summary["ledger_closed"]) == ("ended", True)
     assert 0 < sum(member["ledger"]["lost"] for member in summary["ensemble"]["members"]) <= 4
+
+
+@pytest.mark.parametrize(
+    ("ensemble", "arguments", "deaths"),
+    [(None, {"a": 1}, ()), (None, {"a": 1, "fails_to_close": True}, ()), (SIX, {}, {2})],
+)
+def test_a_run_leaves_no_generator_to_the_garbage_collector(
+    tmp_path, monkeypatch, ensemble, arguments, deaths
+):
+    settings = config(ensemble, use=generators.tracked, **arguments) | {"limits": {"max_steps": 3}}
+    with collection_paused():
+        summary = run_with_deaths(settings, tmp_path / "run", deaths, monkeypatch)
+        assert (summary["status"], generators.RUNNING) == ("stopped", set())
 
 
 @pytest.mark.slow

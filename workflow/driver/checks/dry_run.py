@@ -29,7 +29,7 @@ from workflow.loggers.processes import check_loggers
 from workflow.model_abilities import wants_context
 from workflow.protocols import Producer
 from workflow.recipes import RawSamples
-from workflow.source_abilities import EstimatesSize, ListsOutputs
+from workflow.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
 from workflow.streams.generator import is_generator
 from workflow.training.validation import fixed_set
 from workflow.transform_abilities import supports
@@ -204,14 +204,18 @@ def _produced(
 ) -> Generator[Sequence[Frame | Dropped]]:
     config = plan.config
     seed = Design(config).member(0).seed if config.source.ensemble else config.seed
-    for frames in producer.iterations(seed, hosting=Hosting.INLINE):
-        if plan.records is None:
-            chains.check(plan.chain, producer.offers())
-        stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
-        stream.put(frames)
-        arrival = stream.reader().poll()
-        if arrival is not None:
-            yield selection.copy(arrival).frames
+    iterations = producer.iterations(seed, hosting=Hosting.INLINE)
+    try:
+        for frames in iterations:
+            if plan.records is None:
+                chains.check(plan.chain, producer.offers())
+            stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
+            stream.put(frames)
+            arrival = stream.reader().poll()
+            if arrival is not None:
+                yield selection.copy(arrival).frames
+    finally:
+        discard_iterations(iterations)
 
 
 def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:

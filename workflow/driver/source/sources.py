@@ -21,6 +21,7 @@ from workflow.ingest.cursor import MakeReader, open_stream
 from workflow.ingest.member_stream import MemberStream
 from workflow.protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
+from workflow.source_abilities import discard_iterations
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.readers.endpoint import StreamEndpoint
@@ -437,6 +438,7 @@ class InlineSource(_BaseSource):
     def stop(self) -> None:
         self._stream.leave_disk()
         self._journal.close()
+        discard_iterations(self._iterations)
 
 
 class EnsembleSource(SubprocessSource):
