@@ -218,3 +218,16 @@ def test_an_intake_drives_released_actors(driver):
     assert [values(it.packs[0][0], "b") for it in intake.under_way.ready] == [[10, 11], [20, 21]]
     assert (busy, intake.readers["transform-0"].seen) == (4, 20)
     assert not resolve_name("workflow.readers:ask_for_data")(intake.readers.values(), begun=True)
+
+
+def test_the_flags_of_released_records_can_be_given_and_set():
+    reader = resolve_name("workflow.readers:Reader")("t", None, seen=3, opened=True, level=True)
+    assert (reader.seen, reader.opened, reader.level, reader.at_door) == (3, True, True, False)
+    reader.level = False
+    assert (reader.reads(), reader.level) == (True, False)
+    reader.left = True
+    assert (reader.opened, reader.left) == (True, True)
+    member = resolve_name("workflow.team:Member")("learner-0", None)
+    assert (member.starting, member.active) == (True, False)
+    member.starting, member.active = False, True
+    assert (member.starting, member.active) == (False, True)

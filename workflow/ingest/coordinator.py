@@ -302,7 +302,7 @@ class IngestCoordinator:
 
     def _open(self, reader: ReaderState, contact: Contact) -> None:
         late = self._live and self.in_flight.begun
-        reader.handshaking = self._live and not late
+        reader.note_connecting(directly=self._live and not late)
         self._call(reader, self._on_opened, "open", self.stream, replace(contact, late=late))
 
     def _give_work(self, reader: ReaderState) -> None:
@@ -351,7 +351,7 @@ class IngestCoordinator:
         if repeated:
             request.boxes = []
         reader.held = None
-        reader.in_sync = True
+        reader.note_in_sync()
         if self.stream_join.streams:
             pending = [iteration.number for iteration in self.in_flight.pending()]
             self._call(reader, self._on_copied, "copy_boxes", info.number, request.boxes, pending)
@@ -423,9 +423,7 @@ class IngestCoordinator:
 
     def _on_opened(self, reader: ReaderState, _: object) -> None:
         reader.call = None
-        reader.opened = True
-        reader.refused_at = None
-        reader.handshaking = False
+        reader.note_opened()
 
     def _on_polled(
         self, reader: ReaderState, polled: PollResult | None, payloads: tuple[Any, ...] = ()
@@ -624,7 +622,7 @@ class IngestCoordinator:
         final_state = self.status.producer_state or self.status.state
         if final_state in OVER and self.opened():  # it reconnected after the stream was over
             reader.state = final_state
-            reader.opened = True
+            reader.note_opened()
             self._update_status()
             return
         if isinstance(error, StreamBroken):  # the contact is stale, or the writer was just lost

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from workflow.errors import DataError
 from workflow.ingest.messages import IterationInfo, ReadResult, Share
@@ -51,9 +52,22 @@ class Lease:
     lost: dict[str, str] = field(default_factory=dict)
 
 
+class Connection(Enum):
+    """How far a reader has come with a stream. It only advances, until a refusal or new stream."""
+
+    CLOSED = auto()
+    HANDSHAKING = auto()  # it connects directly, so its death could crash the writer
+    OPEN = auto()
+    IN_SYNC = auto()  # with the others, so it receives boxes
+    DISCONNECTED = auto()  # at the end of the run
+
+
 @dataclass
 class ReaderState:
-    """The driver's view of a transform actor. Times are values of `time.monotonic`."""
+    """The driver's view of a transform actor. Only its methods change `connection`.
+
+    Times are values of `time.monotonic`.
+    """
 
     name: str
     node: ActorHandle
@@ -64,27 +78,54 @@ class ReaderState:
     held: IterationInfo | None = None  # the iteration that it holds open, until it is sent boxes
     held_at: float = 0.0
     empty: bool = False  # its last poll found no new iteration
-    in_sync: bool = False  # with the others, so it receives boxes
+    connection: Connection = Connection.CLOSED
     state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
-    opened: bool = False
-    handshaking: bool = False  # connecting directly: its death could crash the writer
     joined_late: bool = False  # the stream was already running, so nothing waits for it
     leaving: bool = False  # it was asked to leave while the stream runs
     unreadable: int = 0  # consecutive unreadable steps
     unreadable_total: int = 0  # in this stream
-    disconnected: bool = False  # at the end of the run
     refused_at: float | None = None  # time of the first refused connection
     retry_at: float = 0.0  # time of the next connection attempt
     last_lease: Lease | None = None
+
+    @property
+    def handshaking(self) -> bool:
+        return self.connection is Connection.HANDSHAKING
+
+    @property
+    def opened(self) -> bool:
+        return self.connection not in (Connection.CLOSED, Connection.HANDSHAKING)
+
+    @property
+    def in_sync(self) -> bool:
+        return self.connection is Connection.IN_SYNC
+
+    @property
+    def disconnected(self) -> bool:
+        return self.connection is Connection.DISCONNECTED
+
+    def note_connecting(self, *, directly: bool) -> None:
+        self.connection = Connection.HANDSHAKING if directly else Connection.CLOSED
+
+    def note_opened(self) -> None:
+        self.connection = Connection.OPEN
+        self.refused_at = None
+
+    def note_in_sync(self) -> None:
+        if self.connection is Connection.OPEN:
+            self.connection = Connection.IN_SYNC
+
+    def note_disconnected(self) -> None:
+        self.connection = Connection.DISCONNECTED
 
     def reset(self) -> None:
         """Reset the state for a new stream."""
         self.last_iteration = -1
         self.position = -1
         self.held = None
-        self.in_sync = False
+        if self.opened:
+            self.connection = Connection.CLOSED
         self.state = None
-        self.opened = False
         self.joined_late = False
         self.unreadable_total = 0
         self.refused_at = None
@@ -99,7 +140,7 @@ class ReaderState:
     def note_refusal(self) -> float:
         """Schedule a retry, and return the seconds since the first refused connection."""
         now = time.monotonic()
-        self.handshaking = False
+        self.connection = Connection.CLOSED
         self.refused_at = self.refused_at or now
         self.retry_at = now + RETRY_S
         return now - self.refused_at
@@ -246,7 +287,7 @@ def disconnect_all(
             executor.kill(reader.node)
         elif not reader.disconnected:
             calls[reader.name] = executor.call(reader.node, "close")
-            reader.disconnected = True
+            reader.note_disconnected()
     return calls
 
 

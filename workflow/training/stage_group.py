@@ -148,5 +148,5 @@ class EvaluatorGroup(LearnerGroup):
         self._refresh()
 
     def _join(self, member: LearnerMember, digest: str) -> None:
-        member.active = True
+        member.activate()
         self._journal.write("evaluator/join", pid=member.node.pid, host=member.node.host)

@@ -35,7 +35,7 @@ NAMES: dict[str, str] = {
     "workflow.ingest.in_flight:UnderWay": "workflow.compat.adapters.ingest:UnderWay",
     "workflow.ingest.partition:HeldOut": "HeldOutSelector",
     "workflow.ingest.partition:parts_to_learners": "assign_micro_batches",
-    "workflow.ingest.readers:Reader": "ReaderState",
+    "workflow.ingest.readers:Reader": "workflow.compat.adapters.flags:Reader",
     "workflow.ingest.readers:ask_for_data": "workflow.compat.adapters.ingest:ask_for_data",
     "workflow.ingest.readers:depart": "retire_reader",
     "workflow.ingest.readers:heirs": "takeover_candidates",

@@ -148,7 +148,7 @@ NAMES: dict[str, str] = {
     ),
     "workflow.training.batch_scheduler:Feed": "BatchScheduler",
     "workflow.training.batch_scheduler:Prepared": "PreparedStep",
-    "workflow.training.learner_group:Member": "LearnerMember",
+    "workflow.training.learner_group:Member": "workflow.compat.adapters.flags:Member",
     "workflow.training.learner_group:Team": (
         "workflow.compat.adapters.training.learner_group:UpdatedLearnerGroup"
     ),

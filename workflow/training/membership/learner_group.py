@@ -298,7 +298,7 @@ class LearnerGroup(LearnerRegistry):
         """Have learners copy a peer's state, as soon as they respond, before they train again."""
         outdated = [member for member in self.able() if member.name in names]
         for member in outdated:
-            member.active = False
+            member.invalidate()
             if member.behind is None:
                 self._rejoin(member)
 
@@ -390,7 +390,7 @@ class LearnerGroup(LearnerRegistry):
             if not (member.starting or member.active or member.behind):
                 self._rejoin(member)
         for name in sorted(reasons.keys() - before):
-            self.members[name].active = False
+            self.members[name].invalidate()
             self._journal.write("learner/aside", learner=name, why=reasons[name], step=self.steps)
             log.warning("%s is left out for now, because %s", name, reasons[name])
 
@@ -527,7 +527,7 @@ class LearnerGroup(LearnerRegistry):
             self._replace(node, why, points=LIMIT)
 
     def _on_started(self, member: LearnerMember, about: ProcessInfo) -> None:
-        member.starting = False
+        member.note_started()
         member.node.pid = about.pid
         member.node.host = about.host
         member.address = about.address
@@ -582,7 +582,10 @@ class LearnerGroup(LearnerRegistry):
         self._transfer.request(member)
 
     def _join(self, member: LearnerMember, digest: str) -> None:
-        member.active = not member.discarded and member.name not in self.aside
+        if member.name in self.aside:
+            member.invalidate()
+        else:
+            member.activate()
         self._journal.write(
             "learner/join",
             learner=member.name,

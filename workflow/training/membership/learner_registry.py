@@ -9,7 +9,7 @@ from typing import Any
 
 from workflow.errors import BillowError
 from workflow.runtime.executor import ActorHandle
-from workflow.training.membership.learner_member import LearnerMember
+from workflow.training.membership.learner_member import LearnerMember, StateSource
 
 WARM_UP = 30  # times `silent_s`, for a learner's first pass of each kind, which may compile
 SLOWER = 4  # times its last duration, for a later validation
@@ -67,7 +67,7 @@ class LearnerRegistry(ABC):
         """Choose a trusted learner to copy state from, preferring one that is in sync."""
         for member in self.able():
             # If its own copy from a peer fails, it still has its old weights.
-            copying = member.loading and member.from_peer
+            copying = member.loads_from is StateSource.PEER
             if member is not but and not copying and member.name not in self.doubted:
                 return member
         return None
@@ -82,8 +82,7 @@ class LearnerRegistry(ABC):
         """Never use a learner's state again."""
         member = self.member_of(node)
         if member is not None:
-            member.active = False
-            member.discarded = True
+            member.discard()
 
     @abstractmethod
     def expects_learner(self) -> bool:

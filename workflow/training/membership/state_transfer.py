@@ -10,7 +10,7 @@ from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import RefList
 from workflow.training.membership.error_reproducer import was_raised
-from workflow.training.membership.learner_member import LearnerMember
+from workflow.training.membership.learner_member import LearnerMember, StateSource
 from workflow.training.membership.learner_registry import WARM_UP, LearnerRegistry
 from workflow.training.membership.weight_agreement import DigestCheck, WeightAgreement
 
@@ -86,9 +86,7 @@ class StateTransfer:
             state = self._executor.call(source.node, "state").reference
             self._agreement.request_digest(check.set_expected)
 
-        member.active = True
-        member.loading = True
-        member.from_peer = source is not None
+        member.begin_load(StateSource.CHECKPOINT if source is None else StateSource.PEER)
         failed = partial(self._on_copy_failed, member, source, state)
         member.behind = self._dispatcher.expect(
             self._executor.call(member.node, "load_state", state),
@@ -138,8 +136,7 @@ class StateTransfer:
 
     def _on_loaded(self, member: LearnerMember, digest: str) -> None:
         if member.loading:
-            member.loading = False
-            member.behind = None
+            member.end_load()
         self._learners.digest = digest
         self._join(member, digest)
 
