@@ -369,7 +369,8 @@ class Evaluation:
         ):
             errors = {p.name: means[p.name][column] for p in predictors if p.name in means}
             if predictors and not np.isnan(own := errors.pop(predictors[0].name, np.nan)):
-                found.append(verdict(title, own, errors, least))
+                answered = {name: error for name, error in errors.items() if not np.isnan(error)}
+                found.append(verdict(title, own, answered, least))
         if failed := sum(math.inf in (row["w1_x"], row["spectrum_square"]) for row in self.rows):
             found.append(f"Predictions that are not finite: {failed}. See boxes.csv.")
         return found

@@ -235,6 +235,7 @@ def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
     best = sorted(whole, key=lambda who: whole[who]["w1_x"])[:2]
     assert best == ["one Gaussian", "the box itself, drawn again"]  # the clouds are Gaussian
     assert ["LOSES" in line for line in found.verdicts()] == [True] * 3
+    assert "nan" not in "".join(found.verdicts())  # of a baseline that predicts no spectrum
     assert whole["linear model"]["spectrum_square"] < 0.1 < whole["model"]["spectrum_square"]
     times = by_time(found.rows)
     assert [row["iterations"] for row in times[::9]] == [f"{i} to {i}" for i in range(5)]
