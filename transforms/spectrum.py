@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
-from workflow.types import Array, Box, Frame
+from workflow.types import Array, Box, Frame, Unit
 
 Float64 = NDArray[np.float64]
 
@@ -39,6 +40,11 @@ class LogSpectrum:
         scale: Factor applied to |A|^2.
         floor: Level at which the spectrum flattens; ln 1e-9 = -20.7.
         name: Name of the output array, (frequencies,) float32.
+        end_frequency: Keep only the frequencies before this index, such as those that no numerical
+            cutoff affects.
+        unit_si: The `unitSI` to which |A|^2 is converted first. As in PIConGPU, `unitSI` applies to
+            |A|^2, and differs between simulations. By default a run uses the values as they are
+            stored, and a trained model converts other data to the unit of its training.
     """
 
     frequencies: int
@@ -47,6 +53,8 @@ class LogSpectrum:
     scale: float = 1.0
     floor: float = 1e-9
     name: str = "spectrum"
+    end_frequency: int | None = None
+    unit_si: float | None = None
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "frequencies", "direction")
@@ -54,8 +62,14 @@ class LogSpectrum:
             raise ConfigError(f"LogSpectrum.frequencies must be >= 1, got {self.frequencies}.")
         if self.direction < 0:
             raise ConfigError(f"LogSpectrum.direction must be >= 0, got {self.direction}.")
-        for name, value in (("scale", self.scale), ("floor", self.floor)):
-            if not 0 < value < np.inf:
+        if self.end_frequency is not None and not 1 <= self.end_frequency <= self.frequencies:
+            raise ConfigError(
+                f"LogSpectrum.end_frequency must be an index from 1 to {self.frequencies}, got "
+                f"{self.end_frequency}."
+            )
+        positive = {"scale": self.scale, "floor": self.floor, "unit_si": self.unit_si}
+        for name, value in positive.items():
+            if value is not None and not 0 < value < np.inf:
                 raise ConfigError(f"LogSpectrum.{name} must be a positive number, got {value}.")
         if not self.record or not self.name:
             raise ConfigError(
@@ -67,6 +81,14 @@ class LogSpectrum:
         """The index of its direction in the stream's `DetectorDirection`."""
         return self.direction
 
+    @property
+    def converts_units(self) -> Literal["to SI", "never"]:
+        return "never" if self.unit_si is None else "to SI"
+
+    def with_unit(self, trained: float) -> LogSpectrum:
+        """See `workflow.transform_abilities.AdoptsUnit`."""
+        return dataclasses.replace(self, unit_si=self.unit_si or trained)
+
     def needs(self) -> tuple[str, ...]:
         return (self.record,)
 
@@ -74,19 +96,26 @@ class LogSpectrum:
         return DETECTOR_DIRECTION, DETECTOR_FREQUENCY  # for the model's contract
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
-        return {self.name: (self.frequencies,)}
+        return {self.name: (self.end_frequency or self.frequencies,)}
 
     def units(self) -> Mapping[str, str]:
-        squares = f"|{self.record}|^2 as in the stream"
+        unit = "as in the stream" if self.unit_si is None else f"/ ({self.unit_si:g} in SI units)"
+        squares = f"|{self.record}|^2 {unit}"
         return {self.name: f"ln({self.scale:g} {squares} + {self.floor:g})"}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         total: Float64 = np.zeros(self.frequencies)  # (frequencies,)
         for path in amplitude_paths(frame.arrays, self.record):
             line = self._line(path, frame.arrays[path], frame.box)
-            total += squared_magnitude(line, amplitude=path.endswith(PAIR))
-        spectrum = np.log(self.scale * total + self.floor).astype(np.float32)
+            squares = squared_magnitude(line, amplitude=path.endswith(PAIR))
+            total += self._conversion(frame, path) * squares
+        spectrum = np.log(self.scale * total[: self.end_frequency] + self.floor).astype(np.float32)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: spectrum})
+
+    def _conversion(self, frame: Frame, path: str) -> float:
+        if self.unit_si is None:
+            return 1.0
+        return frame.units.get(path, Unit(si=1.0)).si / self.unit_si
 
     def _line(self, path: str, array: Array, box: Box) -> Array:
         line = select_direction(

@@ -141,14 +141,19 @@ class DescribesArrays(Transform, Protocol):
 
 class ConvertsUnits(Transform, Protocol):
     @property
-    def converts_units(self) -> Literal["to SI", "normalises"]:
+    def converts_units(self) -> Literal["to SI", "normalises", "never"]:
         """How it treats the units of its records. If it normalises them, any unit will do."""
+
+
+class AdoptsUnit(Transform, Protocol):
+    def with_unit(self, trained: float) -> Transform:
+        """Return the same stage, converting its records to the `unitSI` of a model's training."""
 
 
 class HasDetector(Transform, Protocol):
     @property
     def detector(self) -> int:
-        """The index of the direction in which it observes all of the simulation's frequencies."""
+        """The index of its direction. Its frequencies begin with the simulation's first."""
 
 
 # ---------------------------------------------------------------- stages with a memory

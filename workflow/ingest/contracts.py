@@ -18,6 +18,7 @@ from workflow.ingest.chain.description import is_available
 from workflow.protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.transform_abilities import (
+    AdoptsUnit,
     ConvertsUnits,
     DescribesArrays,
     HasDetector,
@@ -112,6 +113,17 @@ def with_arrays(source: DataContract, chain: Sequence[Transform]) -> DataContrac
         directions = source.directions[stage.detector :] if supports(stage, HasDetector) else ()
         arrays |= dict.fromkeys(stage.makes(), ArrayMeaning(channels, *directions[:1]))
     return contract
+
+
+def with_known_units(chain: Sequence[Transform], model: DataContract) -> list[Transform]:
+    """Return a chain whose stages convert to a model's `unitSI`, as far as they can."""
+    stages = []
+    for stage in chain:
+        paths = [path for record in stage.needs() for path in model.components_of(record)]
+        scales = {model.components[path].scale for path in paths}
+        scale = scales.pop() if len(scales) == 1 else None
+        stages.append(stage.with_unit(scale) if scale and supports(stage, AdoptsUnit) else stage)
+    return stages
 
 
 def with_known_detectors(frame: Frame, chain: Sequence[Transform], model: DataContract) -> Frame:

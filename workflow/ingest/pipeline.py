@@ -17,7 +17,12 @@ from dataclasses import replace
 from workflow.contract import DataContract
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.contracts import ContractCheck, FrameDescriber, with_known_detectors
+from workflow.ingest.contracts import (
+    ContractCheck,
+    FrameDescriber,
+    with_known_detectors,
+    with_known_units,
+)
 from workflow.protocols import Transform
 from workflow.transform_abilities import NamesParameters, supports
 from workflow.types import Dropped, Frame, Sample
@@ -75,6 +80,8 @@ class Pipeline:
     ) -> None:
         if contract is not None and (names := contract.parameters):
             chain = [s.with_names(names) if supports(s, NamesParameters) else s for s in chain]
+        if contract is not None:
+            chain = with_known_units(chain, contract)
         self._chains = chains.MemberChains(chain)
         self._seed = seed
         self._model = contract
