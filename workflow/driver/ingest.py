@@ -18,7 +18,7 @@ from workflow.ingest.ordered import OrderedStages
 from workflow.ingest.partition import ShardGroups
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.replay.pacing import make_pacing
-from workflow.transform_abilities import NormalisesByChannel, supports
+from workflow.transform_abilities import HasDetector, NormalisesByChannel, supports
 
 
 def build_ingest(
@@ -63,6 +63,7 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=ContractCheck(plan.chain, plan.contract),
+        has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config),
     )
 

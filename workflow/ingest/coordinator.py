@@ -79,6 +79,7 @@ class IngestCoordinator:
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
+        has_spectra: Whether samples have radiation, which is summed between two outputs.
         backlog: Whether more small outputs than the prefetch limit may wait for replay.
 
     Attributes:
@@ -108,6 +109,7 @@ class IngestCoordinator:
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
+        has_spectra: bool = False,
         backlog: bool = False,
     ) -> None:
         self._executor = driver.executor
@@ -138,6 +140,7 @@ class IngestCoordinator:
             sample_bytes=sample_bytes,
             repeated_arrays=repeated_arrays,
             check=check,
+            has_spectra=has_spectra,
         )
         self._leases = Leases(
             self.in_flight,
@@ -154,7 +157,7 @@ class IngestCoordinator:
             open_deadline_s=open_deadline_s,
             main_is_live=live,
         )
-        self.status = StreamStatus(driver.journal, silence_s=silence_s)
+        self.status = StreamStatus(driver.journal, silence_s=silence_s, foreign=foreign)
         self.contact: Contact | None = None
         self.refusal = ""
         self.handshake_failure = ""
@@ -209,6 +212,7 @@ class IngestCoordinator:
     def set_contact(self, contact: Contact) -> None:
         """Set the connection details of the stream."""
         self.contact = contact
+        self.stream_join.note_main_contact(contact)
         self.refusal = ""
         for reader in self.readers.values():
             reader.retry_at = 0.0
@@ -440,6 +444,7 @@ class IngestCoordinator:
             return
         self.in_flight.idle_s += polled.idle_s
         self._advance(reader, info)
+        self.status.note_output(reader.position, waited_s=polled.idle_s)
         if polled.transformed is None:
             reader.held = info
             reader.held_at = time.monotonic()
@@ -478,7 +483,7 @@ class IngestCoordinator:
 
     def _on_state_change(self, reader: ReaderState, state: StreamState) -> None:
         if state is StreamState.STALLED:
-            self.status.set_state(state, self._newest_seen())
+            self.status.note_silence(self._newest_seen())
         elif state is not StreamState.RUNNING:
             reader.state = state
             self.in_flight.lose_skipped(reader.name, None)
@@ -560,10 +565,12 @@ class IngestCoordinator:
     def watch(self) -> None:
         """Notice a stall, and kill unresponsive actors, which would stall the simulation."""
         self.stream_join.watch()
-        if self.contact is not None:
-            self.stream_join.warn_of_old_files(self.contact)
         requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
-        self.status.check_stall(asked=requesting, last_iteration=self._newest_seen())
+        self.status.check_stall(
+            asked=requesting,
+            last_iteration=self._newest_seen(),
+            may_be_slow=self.stream_join.connected(),
+        )
         for reader in list(self.readers.values()):
             if reader.call is None:
                 continue

@@ -38,7 +38,7 @@ from workflow.ingest.messages import (
 from workflow.ingest.mover import FrameMover, Moves
 from workflow.ingest.ordered import OrderedResult, OrderedStages
 from workflow.ingest.outcomes import BY_STREAM_JOIN, OutcomeLog
-from workflow.ingest.reconcile import ArrivalOrder
+from workflow.ingest.reconcile import ArrivalOrder, stream_generation
 from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
@@ -48,6 +48,7 @@ from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
 
+PARTIAL = "the first spectrum after a restart may cover too few steps"
 OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 SKIPPED = "the stream skipped it"
@@ -94,6 +95,7 @@ class InFlight:
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
+        has_spectra: Whether samples have radiation, which is summed between two outputs.
 
     Attributes:
         ready: The finished iterations, oldest first, until replay takes them.
@@ -125,6 +127,7 @@ class InFlight:
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
+        has_spectra: bool = False,
     ) -> None:
         self._ledger = ledger
         self._journal = journal
@@ -141,6 +144,7 @@ class InFlight:
         self._sample_bytes = sample_bytes
         self._repeated_arrays = repeated_arrays
         self._check = check or ContractCheck(())
+        self._has_spectra = has_spectra
         self._has_compared = False
         self._resumed = False
 
@@ -171,6 +175,10 @@ class InFlight:
         self.stream = stream
         self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
         self.begun = False
+        # A simulation that restarts from a checkpoint has lost its sum since the last output.
+        self._next_is_partial = (
+            self._has_spectra and self._foreign and stream_generation(stream) > 1
+        )
         self.newest = -1
         self.steady_deal: SteadyDeal | None = None
         self._assigned = Progressions()  # iteration numbers, including those before a resume
@@ -227,7 +235,7 @@ class InFlight:
         """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
         takes_all_boxes = self._boxes_per_actor is None and not self.joins_streams
         slots_are_known = self._mover is None or self.usual_slots is not None
-        return self.begun and takes_all_boxes and slots_are_known
+        return self.begun and takes_all_boxes and slots_are_known and not self._next_is_partial
 
     @property
     def result_bytes(self) -> int:
@@ -280,10 +288,10 @@ class InFlight:
         self.records = info.records
         self.newest = info.number
         self._highest = max(self._highest, info.number)
-        if info.usable and not self.joins_streams:
-            self.choose_held_out(iteration)
         self._assign_boxes(iteration, boxes, readers)
         self._note_deal(iteration, readers)
+        if info.usable and not self.joins_streams:
+            self._hold_out_or_drop(iteration)
         self._journal.write(
             "stream/iteration",
             step=info.number,
@@ -312,6 +320,20 @@ class InFlight:
             return boxes
         size = boxes * self._sample_bytes if self._sample_bytes else info.size_bytes
         return packing.slots_for(boxes, size)
+
+    def note_complete(self, iteration: InFlightIteration) -> None:
+        """Record that all secondary streams have supplied an iteration."""
+        self._hold_out_or_drop(iteration)
+        if not iteration.waiting:
+            self.release_finished()
+
+    def _hold_out_or_drop(self, iteration: InFlightIteration) -> None:
+        if not self._next_is_partial:
+            self.choose_held_out(iteration)
+            return
+        self._next_is_partial = False
+        log.warning("Dropping iteration %d of '%s': %s.", iteration.number, self.stream, PARTIAL)
+        self._discard(iteration, BY_CHOICE, PARTIAL)
 
     def choose_held_out(self, iteration: InFlightIteration) -> None:
         """Decide if an iteration is for validation. Call this once, if it will yield samples."""
@@ -428,13 +450,16 @@ class InFlight:
 
     def drop_unmatched(self, iteration: InFlightIteration, why: str) -> None:
         """Drop the remaining boxes of an iteration that a secondary stream lacks."""
+        self._discard(iteration, BY_STREAM_JOIN, why)
+        self.release_finished()
+
+    def _discard(self, iteration: InFlightIteration, by: str, why: str) -> None:
         assigned = {box.index for boxes in iteration.waiting.values() for box in boxes}
         remaining = sorted(assigned - iteration.ended)
         keys = [Key(iteration.stream, iteration.number, index) for index in remaining]
         iteration.waiting.clear()
         iteration.unmatched = True
-        self.outcomes.discarded([Dropped(key=key, by=BY_STREAM_JOIN, reason=why) for key in keys])
-        self.release_finished()
+        self.outcomes.discarded([Dropped(key=key, by=by, reason=why) for key in keys])
 
     def reassign(self, reader: str, why: str, positions: Mapping[str, int], hosts: Hosts) -> None:
         """Give a failed reader's boxes to readers that have not reached their iteration.

@@ -22,6 +22,11 @@ REPEATED = "the iteration number was repeated; only its first occurrence is used
 UNREADABLE = "the iteration could not be read"
 
 
+def stream_generation(stream: str) -> int:
+    """Return the restart generation in a stream name: 1 for "khi", 2 for "khi#2"."""
+    return int(stream.partition("#")[2] or 1)
+
+
 class ArrivalOrder:
     """The iterations that readers reported of one stream.
 

@@ -84,6 +84,7 @@ class SecondaryStream:
     disconnected: bool = False  # at the end of the run
     iterations: int = 0  # in the whole run
     matched: int = 0  # iterations joined with the main stream
+    matched_now: int = 0  # the same in this restart generation
     lacking: int = 0  # iterations of the main stream that it does not have
 
     def has(self, number: int) -> bool:
@@ -133,6 +134,7 @@ class SecondaryStream:
         self.state = None
         self.warned = False
         self.unreadable = 0
+        self.matched_now = 0
 
 
 Handler = Callable[[SecondaryStream, ActorFuture, Any], None]  # receives the call's first result
@@ -172,12 +174,14 @@ class StreamJoin:
         self._main_is_over = False
         self._warned: set[str] = set()
         self._age_checked: set[str] = set()  # names of streams
+        self._main_opened_ns: float = math.inf  # when the writer of a live main stream opened it
 
     # ------------------------------------------------------------ for the main stream's readers
 
     def begin(self) -> None:
         """Open or reopen all secondary streams for a new restart generation."""
         self._main_is_over = False
+        self._main_opened_ns = math.inf
         for stream in self.streams:
             stream.awaited_since = time.monotonic()
             if stream.node is None:
@@ -308,24 +312,37 @@ class StreamJoin:
             self._warned.add(key)
             log.warning("%s", message)
 
-    def warn_of_old_files(self, main: Contact) -> None:
-        """Warn of secondary files that the writer of a live main stream cannot have written."""
-        if not main.mark:
+    def note_main_contact(self, main: Contact) -> None:
+        """Record the connection details of the main stream."""
+        self._main_opened_ns = main.mark[1] if main.mark else 0
+
+    def _is_older_than_main(self, stream: SecondaryStream) -> bool:
+        """Return whether it is files that the writer of a live main stream has not touched."""
+        endpoint = stream.endpoint
+        if endpoint.live or not self._main_is_live:
+            return False
+        return last_written_ns(Path(endpoint.path), endpoint.engine) < self._main_opened_ns
+
+    def _may_be_written_anew(self, stream: SecondaryStream) -> bool:
+        """Return whether a restarted simulation may be about to replace a stream's files.
+
+        It has done so by its second output.
+        """
+        is_first_output = len(self._unsupplied(stream)) < 2 and not stream.matched_now
+        return is_first_output and not self._main_is_over and self._is_older_than_main(stream)
+
+    def _warn_if_old(self, stream: SecondaryStream) -> None:
+        # The first common iteration may be written before the main stream is opened.
+        if stream.matched_now < 2 or stream.name in self._age_checked:
             return
-        _, opened_ns = main.mark
-        for stream in self.streams:
-            endpoint = stream.endpoint
-            # The first common iteration may be written before the main stream is opened.
-            if endpoint.live or stream.matched < 2 or stream.name in self._age_checked:
-                continue
-            self._age_checked.add(stream.name)
-            if last_written_ns(Path(endpoint.path), endpoint.engine) < opened_ns:
-                log.warning(
-                    "Secondary stream '%s' is older than the live stream that it is joined with. "
-                    "Check that %s is output of the same simulation.",
-                    stream.name,
-                    endpoint.path,
-                )
+        self._age_checked.add(stream.name)
+        if self._is_older_than_main(stream):
+            log.warning(
+                "Secondary stream '%s' is older than the live stream that it is joined with. "
+                "Check that %s is output of the same simulation.",
+                stream.name,
+                stream.endpoint.path,
+            )
 
     # ------------------------------------------------------------ giving work to the readers
 
@@ -395,6 +412,8 @@ class StreamJoin:
         contact, stream.open_failure = stream.endpoint.look()
         if contact is None:
             stream.empty_poll_at = time.monotonic()
+        elif self._may_be_written_anew(stream):
+            stream.open_failure = "it is older than the live stream"
         else:
             late = stream.endpoint.live and self._in_flight.begun
             self._call(stream, self._on_opened, "open", stream.name, replace(contact, late=late))
@@ -467,7 +486,8 @@ class StreamJoin:
             stream.empty_poll_at = call.made_at
             stream.stalled = polled.state is StreamState.STALLED
             stream.state = None if stream.stalled else polled.state
-            self._journal_state(stream, polled.state)
+            if not stream.stalled or self._awaited(stream):  # or else the simulation is only slow
+                self._journal_state(stream, polled.state)
 
     def _advance(self, stream: SecondaryStream, info: IterationInfo) -> None:
         """Record that a secondary reader holds a new iteration."""
@@ -504,12 +524,14 @@ class StreamJoin:
         if not iteration.waiting:
             return  # another secondary stream lacks it, or its readers died
         stream.matched += 1
+        stream.matched_now += 1
+        self._warn_if_old(stream)
         iteration.secondary[stream.name] = {
             reader: SecondaryFrames(frozenset(box.index for box in boxes), reference)
             for (reader, boxes), reference in zip(assigned.items(), call.payloads, strict=True)
         }
         if len(iteration.secondary) == len(self.streams):
-            self._in_flight.choose_held_out(iteration)
+            self._in_flight.note_complete(iteration)
 
     # ------------------------------------------------------------ faults
 

@@ -175,7 +175,7 @@ def test_a_simulation_that_is_started_again_brings_both_streams_again(learn, tmp
     seen = {(e["stream"], e["step"]) for e in finished.events("stream/iteration")}
     assert seen >= {("khi#2", i) for i in range(2, 61, 2)}
     alone = [e for e in finished.events("frame/dropped") if e["stream"] == "khi#2"]
-    assert [e["step"] for e in alone] == [60]
+    assert [e["step"] for e in alone] == [2, 60]  # the first spectrum may be partial
     assert summary["partners"]["radiation"]["matched"] >= 29
 
 

@@ -32,6 +32,7 @@ from workflow.driver.planning.plan import Plan, with_first_rules
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.reconcile import stream_generation as stream_generation
 from workflow.monitor import snapshot_folder
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawSamples
@@ -386,11 +387,6 @@ def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 # ---------------------------------------------------------------- restoring
-
-
-def stream_generation(stream: str) -> int:
-    """Return the restart generation in a stream name: 1 for "khi", 2 for "khi#2"."""
-    return int(stream.partition("#")[2] or 1)
 
 
 def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) -> int:

@@ -34,6 +34,7 @@ VERSION, ACTIVE_BP4, FLATTENED = 37, 38, 41  # further bytes of the header
 NAME, BLOCK = 12, 24  # bytes in a format name, and in a block before its first number
 HASHED = 1 << 20  # bytes of formats to verify; takes about 0.25 s
 METADATA = ("md.idx", "md.0", "mmd.0")
+COMPARED = 2**16  # bytes of metadata, which include the date and number of the first iteration
 WORD = 0xFFFFFFFF  # 32-bit mask
 
 
@@ -62,6 +63,31 @@ def is_flattened(folder: Path) -> bool:
     """Return whether a folder was written with FlattenSteps, which merges all steps into one."""
     header = _header(folder)
     return bool(header) and header[VERSION] == 5 and header[FLATTENED] == 1
+
+
+class GrowingFolder:
+    """Notices when a folder is written anew. Its writer only ever appends to the metadata."""
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / "md.0"
+        self._size = 0
+        self._beginning = b""
+        self.was_rewritten()
+
+    def was_rewritten(self) -> bool:
+        """Return whether it no longer continues what the previous call saw."""
+        try:
+            with self._file.open("rb") as file:
+                beginning = file.read(COMPARED)
+                size = file.seek(0, os.SEEK_END)
+        except FileNotFoundError:
+            beginning, size = b"", 0
+        except OSError:  # the engine reports it
+            return False
+        continues = size >= self._size and beginning.startswith(self._beginning)
+        self._size = size
+        self._beginning = beginning
+        return not continues
 
 
 def checksums(folder: Path) -> dict[str, int]:

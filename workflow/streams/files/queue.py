@@ -107,6 +107,11 @@ class FileQueue:
                 self._reorder(self._arrange(self.path, [file for _, file in self._waiting]))
         return bool(self._waiting or self._unplaced)
 
+    def forget(self, file: Path) -> None:
+        """Hand out a file again."""
+        self._taken.pop(file, None)
+        self._changed_at = self._clock()
+
     def _reorder(self, placed: Sequence[Path]) -> None:
         numbers = {file: number for number, file in self._waiting}
         self._waiting = deque((numbers.pop(file), file) for file in placed)

@@ -38,6 +38,7 @@ from workflow.streams.adios.engine import (
 from workflow.streams.adios.index import CHANGED, IndexCache
 from workflow.streams.adios.plain import BASE, PlainStep, is_plain
 from workflow.streams.files.bp import (
+    GrowingFolder,
     has_index,
     is_closed,
     remove_profile,
@@ -69,10 +70,11 @@ log = logging.getLogger(__name__)
 Status = bindings.StepStatus
 PER_STEP = 2**16  # positions reserved for the iterations of one engine step
 GROUP_BASED = (
-    "the stream is group-based, so the simulation's memory can grow with the square of the number "
-    'of outputs. Make it variable-based: add "iteration_encoding": "variable_based" to the JSON '
-    "settings of PIConGPU or openPMD-api, or set <diag>.openpmd_encoding = v in WarpX"
+    "the {} is group-based, so the memory of its writer and its readers can grow with the square "
+    'of the number of outputs. Make it variable-based: add "iteration_encoding": "variable_based" '
+    "to the JSON settings of PIConGPU or openPMD-api, or set <diag>.openpmd_encoding = v in WarpX"
 )
+MANY_STEPS = 100  # of a finished group-based file, from which its memory is worth a warning
 
 
 class AdiosReader(StepReader):
@@ -126,6 +128,7 @@ class AdiosReader(StepReader):
         self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock, arrange=self._order)
         self._file = Path(path)
         self._file_is_empty = True
+        self._growth: GrowingFolder | None = None  # of a single file that is followed
         self._opened: OpenEngine | None = None
         self._decompressor = Decompressor()
         self._cache = IndexCache()
@@ -197,6 +200,8 @@ class AdiosReader(StepReader):
             return False
         self._file = file
         self._file_is_empty = True
+        is_followed = self._idle_s is not None and not self._files.is_series
+        self._growth = GrowingFolder(file) if is_followed else None
         self._cache = IndexCache()
         waits = not self._files.is_series and self._idle_s is None
         try:
@@ -213,6 +218,14 @@ class AdiosReader(StepReader):
                 raise
             raise self._skip(str(e)) from e
         return True
+
+    def _start_over(self) -> None:
+        """Leave a file that a restarted simulation writes anew, where the engine would hang."""
+        self._warnings.warn("rewritten", f"{self._file} was written anew, so it is read again")
+        self._growth = None
+        self._last_contents = None
+        self._close_file()
+        self._files.forget(self._file)
 
     def _close_file(self) -> None:
         opened = self._opened
@@ -262,6 +275,8 @@ class AdiosReader(StepReader):
     def _find_iteration(self) -> bool:
         """Go through files and steps until an iteration is waiting. Return False if none is."""
         while self._state not in OVER:
+            if not self._has_more() and self._growth and self._growth.was_rewritten():
+                self._start_over()
             if self._opened is None and not self._open_next_file():
                 return False
             assert self._opened is not None
@@ -402,6 +417,8 @@ class AdiosReader(StepReader):
             return
         if self._live:
             self._check_live_encoding(step)
+        elif number in (0, MANY_STEPS):
+            self._check_file_encoding(step, number)
         bp4 = number == 1 and opened.engine.Type() == "BP4Reader"
         if bp4 and step.attribute("/iterationEncoding") == "variableBased":
             self._warnings.warn(
@@ -418,7 +435,12 @@ class AdiosReader(StepReader):
         if encoding == "fileBased":
             raise ConfigError(f"{self._file}: {ONE_STREAM_PER_ITERATION}.")
         if encoding == "groupBased":
-            self._warnings.warn("group-based", GROUP_BASED)
+            self._warnings.warn("group-based", GROUP_BASED.format("stream"))
+
+    def _check_file_encoding(self, step: EngineStep, number: int) -> None:
+        may_be_long = number > 0 or not is_closed(self._file)
+        if may_be_long and step.attribute("/iterationEncoding") == "groupBased":
+            self._warnings.warn("group-based", GROUP_BASED.format("file"))
 
     def _load_declared(self, outputs: OutputSequence, step: ArrayStep, number: int) -> None:
         is_numbered = self._files.is_series and (self._order is None or self._order.by_name)
