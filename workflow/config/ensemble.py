@@ -48,6 +48,10 @@ def _split_command(given: Any) -> Any:
     return shlex.split(given) if isinstance(given, str) else given
 
 
+def _listed(given: Any) -> Any:
+    return [given] if isinstance(given, str | os.PathLike) else given
+
+
 def _anchor_files(words: list[str]) -> list[str]:
     """Make the names of existing files absolute, because members run in their own folders."""
     anchored = [os.path.abspath(word) if os.path.isfile(word) else word for word in words]
@@ -138,7 +142,13 @@ class EnsembleConfig(ConfigSection):
     """Many simulations that feed one run; see [ensembles](ensembles.md)."""
 
     command: Command | None = Field(
-        None, description="Program and arguments of a member. Set this or `source.producer`."
+        None,
+        description="Command line of a member. Set this, `files` or `source.producer`.",
+    )
+    files: list[Annotated[list[Location], BeforeValidator(_listed), Field(min_length=1)]] = Field(
+        [],
+        description="Finished simulations to use as the members: for each its series, or a list of "
+        "that and its secondary series.",
     )
     launcher: Command = Field([], description="Prefix of each member's command: `[srun, -n1]`.")
     parameters: dict[Name, Annotated[ParameterRange | list[Any], BeforeValidator(_check_axis)]] = (
@@ -173,6 +183,8 @@ class EnsembleConfig(ConfigSection):
     @property
     def size(self) -> int:
         """The number of members; 0 for a grid with a continuous range."""
+        if self.files:
+            return len(self.files)
         if self.members is not None:
             return self.members if isinstance(self.members, int) else len(self.members)
         axes = self.parameters.values()
@@ -199,7 +211,9 @@ class EnsembleConfig(ConfigSection):
     @model_validator(mode="after")
     def _one_design(self) -> EnsembleConfig:
         members, design = self.members, self.design
-        if isinstance(members, list):
+        if self.files:
+            self._check_files()
+        elif isinstance(members, list):
             if self.parameters or design not in (None, "list"):
                 raise ValueError("a list of 'members' takes neither 'parameters' nor 'design'")
             if not members:
@@ -216,8 +230,24 @@ class EnsembleConfig(ConfigSection):
         if self.size > MAX_SIZE:
             raise ValueError(f"at most {MAX_SIZE:,} members are supported, got {self.size:,}")
         output = Path(self.output or "output.sst")
-        if output.is_absolute() or ".." in output.parts:
+        if not is_inside(output):
             raise ValueError("'output' must be inside the member's folder, such as diags/out.bp5")
         if not self.command and output.suffix not in (".sst", ".bp5"):
             raise ValueError("the 'output' of a producer must end in .sst or .bp5")
         return self
+
+    def _check_files(self) -> None:
+        if self.parameters or self.design or self.launcher or self.output:
+            raise ValueError("'files' takes no 'parameters', 'design', 'launcher' or 'output'")
+        count = len(self.members) if isinstance(self.members, list) else None
+        if self.members is not None and count != len(self.files):
+            raise ValueError(
+                f"beside 'files', 'members' must list the parameters of all {len(self.files)}"
+            )
+        if len({files[0] for files in self.files}) < len(self.files):
+            raise ValueError("'files' lists a simulation twice, so validation could see it")
+
+
+def is_inside(path: Path) -> bool:
+    """Return whether a path stays inside the folder that it is relative to."""
+    return not path.is_absolute() and ".." not in path.parts

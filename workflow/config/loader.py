@@ -103,7 +103,7 @@ class Config(ConfigSection):
         stages = self.learners.stages
         return {
             "transform": self.transforms.count,
-            "partner": len(self.source.secondary_streams),
+            "partner": len(self.source.joined_streams),
             "shard": self.parts,
             "learner": self.learners.count * (stages.count if stages else 1),
             "reducer": self.reducer.count * self.reducer.replicas,

@@ -22,6 +22,7 @@ PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
 _SOURCE_KEY = re.compile(
     r"source\.(contact|producer\.path|secondary_streams\.([^.]+|.+\.contact))"
+    r"|source\.ensemble\.files(\.\d+){1,2}"
     r"|validation\.data(\.\d+)?"
 )
 
@@ -55,6 +56,8 @@ def path_fields(values: Any, section: str = "", *, in_plugin: bool = False) -> I
     in_plugin = in_plugin or (isinstance(values, dict) and "use" in values)
     for index, item in values.items() if isinstance(values, dict) else enumerate(values):
         field = PathField(join(section, index), values, index)
+        if field.key == "source.secondary_streams" and values.get("ensemble") is not None:
+            continue  # they are in each member's folder
         is_path = field.is_source or field.key == "diagnosis.model"
         is_path = is_path or bool(in_plugin and _PLUGIN_KEY.search(field.key))
         if isinstance(item, dict | list):

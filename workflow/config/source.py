@@ -13,7 +13,7 @@ from pydantic import (
     model_validator,
 )
 
-from workflow.config.ensemble import EnsembleConfig
+from workflow.config.ensemble import EnsembleConfig, is_inside
 from workflow.config.section import (
     CONTACT_TIMEOUT_S,
     MAX_TILES,
@@ -76,7 +76,10 @@ class StreamConfig(ConfigSection):
     )
     open_timeout_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
     idle_timeout_s: Seconds = Field(
-        10.0, description="Seconds without new data before the stream is reported as stalled."
+        10.0,
+        description="Seconds without new data before the stream is reported as stalled. A slow "
+        "simulation gets three times its longest recent pause, and a `contact` 30 times this "
+        "value for its second output.",
     )
     lost_timeout_s: Seconds = Field(
         300.0,
@@ -197,7 +200,8 @@ class SourceConfig(ConfigSection):
     secondary_streams: dict[Name, SecondaryStreamConfig] = Field(
         {},
         description="Further streams of the same simulation, by name: `{radiation: PATH}`. Their "
-        "records are joined with those of the `contact`.",
+        "records are joined with those of the `contact`. In an ensemble, the paths are relative "
+        "to each member's folder.",
     )
     stream: StreamConfig = Field(
         StreamConfig(), description="Transport, backpressure and timeouts of the stream."
@@ -258,7 +262,7 @@ class SourceConfig(ConfigSection):
             raise ValueError("'layout' is not for a 'producer', which describes its own output")
         if self.layout is not None and self.ensemble is not None and self.layout.has_trajectories:
             raise ValueError("in an 'ensemble', the 'layout' describes one member's trajectory")
-        if self.secondary_streams and self.contact is None:
+        if self.secondary_streams and self.producer is not None:
             raise ValueError(
                 "'secondary_streams' need a 'contact': a producer writes all records to one stream"
             )
@@ -273,11 +277,14 @@ class SourceConfig(ConfigSection):
 
     def _check_ensemble(self, ensemble: EnsembleConfig) -> None:
         """Raise ValueError if another key of the source conflicts with an ensemble."""
-        if self.contact is not None or bool(ensemble.command) == (self.producer is not None):
+        kinds = [self.producer is not None, bool(ensemble.command), bool(ensemble.files)]
+        if self.contact is not None or sum(kinds) != 1:
             raise ValueError(
-                "an ensemble needs exactly one of 'producer' and 'ensemble.command', and no "
-                "'contact'"
+                "an ensemble needs exactly one of 'producer', 'ensemble.command' and "
+                "'ensemble.files', and no 'contact'"
             )
+        if self.secondary_streams and self.producer is None:
+            self._check_secondary_of_members(ensemble)
         if self.on_lost != "stop":
             raise ValueError("'on_lost' does not apply to an ensemble; use 'ensemble.retries'")
         stream = self.stream
@@ -289,6 +296,29 @@ class SourceConfig(ConfigSection):
                 "an ensemble needs the default engine, encoding and backpressure of 'stream'. For "
                 "members that write files, set 'ensemble.output'"
             )
+
+    def _check_secondary_of_members(self, ensemble: EnsembleConfig) -> None:
+        if ensemble.files:
+            raise ValueError("list the secondary series of each simulation in 'ensemble.files'")
+        if ensemble.output is None:
+            raise ValueError("with 'secondary_streams', name the main one in 'ensemble.output'")
+        for name, secondary in self.secondary_streams.items():
+            path = Path(secondary.contact)
+            if not (is_inside(path) and path.suffix):
+                raise ValueError(
+                    f"secondary stream '{name}' must be inside the member's folder and have an "
+                    "extension, such as radiationOpenPMD/e_radAmplitudes.bp5"
+                )
+            if path.suffix == ".sst" and not ensemble.output.endswith(".sst"):
+                raise ValueError(
+                    f"secondary stream '{name}' is live, so 'ensemble.output' must be live too: "
+                    "files are read only after a member has exited"
+                )
+
+    @property
+    def joined_streams(self) -> dict[str, SecondaryStreamConfig]:
+        """The secondary streams that have a reader of their own. Members join theirs themselves."""
+        return {} if self.ensemble is not None else self.secondary_streams
 
     @property
     def idle_s(self) -> float | None:

@@ -104,7 +104,7 @@ class ActorFactory:
         """Describe the secondary streams. `StreamJoin` starts their readers."""
         found = []
         source = self._config.source
-        for name, wanted in source.secondary_streams.items():
+        for name, wanted in source.joined_streams.items():
             endpoint, make_reader = secondary_reader(source, name)
             node = f"partner-{name}"
             arguments = {

@@ -12,11 +12,12 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from workflow.config.source import SourceConfig
 from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.feeds import Feed, MakeFeed, OpenFeed, Output, StreamFeed
+from workflow.ensemble.feeds import Feed, MakeFeed, OpenFeed, Output
+from workflow.ensemble.joined_feed import JoinedFeed, Secondary, finished_feed
 from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
 from workflow.errors import BillowError, NodeLost, sanitise_text
@@ -63,7 +64,7 @@ class Attempt(Protocol):
 
 
 class FeedAttempt:
-    """A member that its feed computes."""
+    """A member that its feed computes, or reads from finished files."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
@@ -87,7 +88,10 @@ class FeedAttempt:
 
     def poll(self) -> Output | None:
         output = self._feed.poll()
-        self.done = output is None and self._feed.state() is StreamState.ENDED
+        state = self._feed.state() if output is None else StreamState.RUNNING
+        if state is StreamState.PRODUCER_LOST:
+            raise NodeLost("its files are incomplete")
+        self.done = state is StreamState.ENDED
         return output
 
     def close(self) -> None:
@@ -106,6 +110,7 @@ class ProcessAttempt:
         self._folder = run / "members" / f"{member.index}-{attempt}"
         self._log = run / "logs" / f"{self._name}-{attempt}.log"
         self._output = self._folder / (self._ensemble.output or "output.sst")
+        self._secondary = source.secondary_streams
         self._open_s = source.stream.open_timeout_s
         self._layout = source.layout
         self._network = {
@@ -225,9 +230,8 @@ class ProcessAttempt:
             engine = detect_engine(path)
             if engine == "sst" or not existing_files(path, engine):
                 raise NodeLost(f"it wrote nothing to {path}; check source.ensemble.output")
-            return partial(
-                StreamFeed, engine, path, name=self._name, follow=False, layout=self._layout
-            )
+            files = [path, *(self._folder / other.contact for other in self._secondary.values())]
+            return partial(finished_feed, files, name=self._name, layout=self._layout)
         if self._output.suffix != ".sst" or time.monotonic() < self._scan_at:
             return None
         self._scan_at = time.monotonic() + SCAN_S
@@ -235,15 +239,22 @@ class ProcessAttempt:
         contact, _ = read_contact(path)
         if contact is None:
             return None
-        return partial(
-            LiveFeed,
-            path,
-            contact=contact,
-            name=self._name,
-            parameters=self._network,
-            deadline_s=self._open_s,
-            layout=self._layout,
-        )
+        options: dict[str, Any] = {
+            "name": self._name,
+            "parameters": self._network,
+            "deadline_s": self._open_s,
+        }
+        main = partial(LiveFeed, path, contact=contact, layout=self._layout, **options)
+        secondaries = [
+            Secondary(
+                path=self._folder / other.contact,
+                window=other.window,
+                follows=True,
+                options=options | {"parameters": other.parameters or self._network},
+            )
+            for other in self._secondary.values()
+        ]
+        return partial(JoinedFeed, main, secondaries) if secondaries else main
 
     def _explain(self, why: str) -> str:
         if code := self._process.poll():

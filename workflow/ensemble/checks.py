@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import Config
@@ -10,12 +12,13 @@ from workflow.ensemble.design import Design
 from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
 from workflow.ensemble.steering import build_proposer
 from workflow.errors import ConfigError
+from workflow.streams.files.series import detect_engine, series_exists
 
 CHECKED = 64  # members whose producers are built in advance
 
 
 def first_member(config: Config) -> MemberProducer | None:
-    """Return the producer of member 0, or None for a command. Raise ConfigError on a mistake."""
+    """Return the producer of member 0, or None if it has none. Raise ConfigError on a mistake."""
     ensemble = config.source.ensemble
     template = config.source.producer
     design = Design(config)
@@ -26,6 +29,7 @@ def first_member(config: Config) -> MemberProducer | None:
     command = fill_in(arguments, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
     if command and shutil.which(command[0]) is None:
         raise ConfigError(f"source.ensemble: '{command[0]}' was not found or is not executable.")
+    _check_files(ensemble.files)
     if template is None:
         return None
     for index in range(0, design.size, 1 + design.size // CHECKED):
@@ -37,9 +41,18 @@ def first_member(config: Config) -> MemberProducer | None:
     return MemberProducer.of(template, design.member(0))
 
 
+def _check_files(members: Sequence[Sequence[str]]) -> None:
+    for path in (Path(file) for files in members for file in files):
+        engine = detect_engine(path)
+        if engine == "sst" or not series_exists(path, engine):
+            raise ConfigError(f"source.ensemble.files: there is no finished series at '{path}'.")
+
+
 def design_settings(config: Config) -> dict[str, Any]:
     """Return the settings that define the members, and so must not change on resume."""
     if (ensemble := config.source.ensemble) is None:
         return {}
     fixed = ensemble.model_dump(mode="json", include={"parameters", "design", "members"})
+    if ensemble.files:  # they may move
+        fixed["members"] = fixed["members"] or ensemble.size
     return {"source.ensemble": fixed, "held_out.every": config.validation.every}  # the stored key

@@ -56,6 +56,8 @@ class Design:
         point: list[float] = []
         if isinstance(members, list):
             parameters = dict(members[index])
+        elif self._ensemble.files:
+            parameters = {}
         elif members is None:
             values = {name: grid_values(axis) for name, axis in axes.items()}
             cell = np.unravel_index(index, [len(v) for v in values.values()])

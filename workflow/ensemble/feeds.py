@@ -87,6 +87,10 @@ class StreamFeed:
         arrival.release()
         return Output.of(layout)
 
+    def note_writer_at(self, iteration: float) -> None:
+        """See `StepReader.note_writer_at`."""
+        self._reader.note_writer_at(iteration)
+
     def state(self) -> StreamState:
         state: StreamState = self._reader.state()
         return state

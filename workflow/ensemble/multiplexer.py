@@ -28,6 +28,7 @@ from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
+from workflow.ensemble.joined_feed import finished_feed
 from workflow.ensemble.live_feed import close_idle_helpers
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.ensemble.steering import SteeredDesign, build_proposer
@@ -213,6 +214,11 @@ class Multiplexer:
             attempt = FeedAttempt(
                 self._open_feed(spec.index, partial(ProducerFeed, template, spec))
             )
+        elif self._ensemble.files:
+            files = [Path(file).absolute() for file in self._ensemble.files[spec.index]]
+            name = f"member-{spec.index}"
+            make = partial(finished_feed, files, name=name, layout=self._source.layout)
+            attempt = FeedAttempt(self._open_feed(spec.index, make))
         else:
             attempt = ProcessAttempt(self._source, spec, number, self._folder, self._open_feed)
         self._running[spec.index] = _Running(attempt, skip)

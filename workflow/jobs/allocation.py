@@ -118,7 +118,7 @@ class Allocation:
             self.environment.setdefault("BILLOW_INTERFACE", interface)
             words = [w.replace("{interface}", interface) for w in shlex.split(settings.simulation)]
             self._simulate(writers, settings.tasks, words)
-        elif source.ensemble is not None:
+        elif source.ensemble is not None and writers:
             launcher = source.ensemble.launcher or self._launcher(source.ensemble)
             return [f"source.ensemble.launcher={json.dumps(launcher)}"]
         elif source.producer is not None and len(writers) > 1:

@@ -121,7 +121,7 @@ class SlurmSettings(ConfigSection):
             if source.stream.engine != "sst" and not source.follow:
                 raise ConfigError("--simulation writes files here, so set source.follow=true.")
             return self.simulation_nodes or min(self.tasks, self.nodes)
-        if source.contact is not None:
+        if source.contact is not None or (source.ensemble and source.ensemble.files):
             if self.simulation_nodes:
                 raise ConfigError("--simulation-nodes needs --simulation, as the config has none.")
             return 0

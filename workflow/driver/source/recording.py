@@ -76,7 +76,7 @@ def make_recorders(
     if inline and plan.producer is not None:
         return {"": InlineRecorders(plan, folder)}
     live = [
-        name for name, p in source.secondary_streams.items() if secondary_engine("sst", p) == "sst"
+        name for name, p in source.joined_streams.items() if secondary_engine("sst", p) == "sst"
     ]
     silent_s = plan.config.transforms.timeout_s
     return {

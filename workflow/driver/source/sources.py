@@ -123,9 +123,9 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
     """Create the configured source, starting at restart generation `first`."""
     source = plan.config.source
-    endpoints = [secondary_reader(source, name)[0] for name in source.secondary_streams]
+    endpoints = [secondary_reader(source, name)[0] for name in source.joined_streams]
     live = sum(endpoint.live for endpoint in endpoints) + (source.stream.engine == "sst")
-    if inline and source.secondary_streams and live > 1:
+    if inline and live > 1:
         raise ConfigError(
             f"source.secondary_streams: a separate process is needed for each of {live} SST "
             "streams, because opening one would block the others. Run without --inline."
