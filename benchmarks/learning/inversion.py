@@ -49,6 +49,7 @@ from learners.evaluation.regions import regions
 from learners.evaluation.results import Row
 from learners.flows import Conditional
 from learners.inversion import SpectrumInversion
+from learners.mixture import CloudMixture
 from transforms.normalise import RunningNormaliser
 from workflow.types import Array, Sample
 
@@ -72,9 +73,17 @@ class Lesson:
 
 
 def lesson_of_boxes(steps: int, electrons: int) -> Lesson:
-    """The example khi-3d, which also gets the roughness of the spectrum at the cutoffs."""
+    """A model for one detector, which also gets the roughness of the spectrum at the cutoffs."""
     spectra = {"spectrum": cases.BOXES.frequencies, cases.ROUGHNESS: len(cases.CUTOFFS) - 2}
-    return Lesson(recipe=example_recipe(steps, spectra=spectra), electrons=electrons)
+    recipe = example_recipe(
+        steps,
+        spectra=spectra,
+        autoencoder=CloudMixture(focus=0),
+        flow=Conditional(blocks=2, summary=16),
+        spectrum_noise=0.3,
+        posterior_weight=0.05,
+    )
+    return Lesson(recipe=dataclasses.replace(recipe, weight_decay=0.1), electrons=electrons)
 
 
 def lesson_of_pairs(steps: int) -> Lesson:

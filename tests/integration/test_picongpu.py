@@ -4,10 +4,14 @@ PIConGPU itself is not run: `picongpu_kit` stands in for it where the output is 
 """
 
 import json
+import math
 import re
 import shutil
+import sys
 import time
+from contextlib import ExitStack, closing
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,11 +22,24 @@ from tests.support.runs import run_in
 from workflow import plugins
 from workflow.cli.app import main
 from workflow.config.examples import example_text
+from workflow.driver.launch import load_plan
+from workflow.ensemble import joined_feed
+from workflow.ensemble.feeds import Output, open_layout
+from workflow.ensemble.joined_feed import finished_feed
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.detectors import Detectors
+from workflow.ingest.in_flight import PARTIAL
 from workflow.ingest.offline import Selection, find_generations, read_frames, read_iterations
+from workflow.ingest.pipeline import Pipeline
+from workflow.jobs.settings import SlurmSettings
+from workflow.streams import open_reader
+from workflow.streams.openpmd.schema import Layout
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.suggestion import suggest_inversion
 from workflow.suggestion.inventory import SpeciesInfo, take_inventory
 from workflow.suggestion.suggest_inversion import suggest_inversion_config
+from workflow.types import StreamState
 
 # By iteration and box: the mean u_x of all electrons, and ln(|A|^2 + 1e-9) toward +x at the
 # frequencies 8, 24 and 40. Computed with openPMD-api and NumPy.
@@ -110,8 +127,47 @@ def test_the_order_of_the_sources_does_not_matter(config, files, capsys):
 
 def test_the_model_is_that_of_the_example(config):
     example = yaml.safe_load(example_text("khi-3d"))["learners"]["model"]
-    assert yaml.safe_load(config)["learners"]["model"] == {**example, "spectra": {"spectrum": 64}}
+    model = yaml.safe_load(config)["learners"]["model"]
+    assert model == {**example, "spectra": {"spectrum": 64}}
     assert "Mirror" not in config
+
+
+def test_opposite_detectors_are_used_below_the_cutoff_and_swapped_by_the_mirror(
+    sources, files, run_small, monkeypatch
+):
+    """The recording observes along +x and +y, so it is described as something else here."""
+    detectors = Detectors(np.geomspace(0.1, 200, 64), "omega_pe", [(-1, 0, 0), (1, 0, 4e-8)])
+    monkeypatch.setattr(suggest_inversion, "recorded_detectors", lambda *_: detectors)
+    text = suggest_inversion_config(*sources)
+    ahead, behind = load_plan(yaml.safe_load(text)).chain[2:]
+    (mirror,) = yaml.safe_load(text)["replay"]["augment"]
+    assert detectors.omega[ahead.end_frequency - 1] < 30 < detectors.omega[ahead.end_frequency]
+    assert (ahead.direction, behind.direction) == (1, 0)
+    assert (mirror["columns"], mirror["swap"]) == ([0, 3], {ahead.name: behind.name})
+    spectrum = chains.run([behind], next(read_frames(files, [behind])), seed=1).arrays["opposite"]
+    assert spectrum.shape == (48,)
+    np.testing.assert_allclose(spectrum[[8, 24, 40]], EXPECTED[800, 0][1], atol=1e-5)
+    finished = run_small(*SHORT, text=text, inline=True)
+    assert finished.summary["status"] == "ended", finished.explain()
+
+
+@pytest.mark.parametrize("configured", [True, False])
+def test_spectra_do_not_depend_on_the_unit_in_which_they_are_stored(chain, files, configured):
+    chain = [replace(chain[2], unit_si=chain[2].unit_si if configured else None)]
+    frame = next(iter(read_frames(files, chain)))
+    training = Pipeline(chain, seed=1)
+    expected = training.sample(frame).arrays["spectrum"]
+    paths = [path for path in frame.arrays if path.startswith("Amplitude_distributed")]
+    other = replace(
+        frame,
+        arrays={**frame.arrays, **{path: frame.arrays[path] / 10 for path in paths}},
+        units={
+            **frame.units,
+            **{path: replace(frame.units[path], si=100 * frame.units[path].si) for path in paths},
+        },
+    )
+    later = training if configured else Pipeline(chain, seed=1, contract=training.contract)
+    np.testing.assert_allclose(later.sample(other).arrays["spectrum"], expected, atol=1e-5)
 
 
 def test_the_comments_and_the_manual_give_the_same_settings(config):
@@ -270,3 +326,200 @@ def test_a_stream_that_sends_nothing_is_named(
     assert summary["status"] == "failed"
     assert re.search(cause, summary["reason"])
     assert re.search(cause, caplog.text)
+
+
+def test_a_growing_group_based_file_is_named(train, recorded, tmp_path, caplog):
+    paths = tmp_path / "p.sst", tmp_path / "r.bp5"
+    with kit.running(recorded, *paths, encoding="group_based", last=840):
+        train(*paths, "limits.max_steps=1")
+    assert "radiation: the file is group-based" in caplog.text
+
+
+# ---------------------------------------------------------------- restarts
+
+
+@pytest.mark.parametrize("radiation", ["r.bp5", slow("r_%T.bp5")])
+def test_a_restart_costs_only_its_first_spectrum(train, recorded, tmp_path, caplog, radiation):
+    paths = tmp_path / "p.sst", tmp_path / radiation
+    with ExitStack() as simulations:
+        first = simulations.enter_context(kit.running(recorded, *paths, last=840))
+
+        def restart(run):
+            if run.ingest.in_flight.outcomes.samples == 8 and not first.stdin.closed:
+                first.stdin.close()
+                first.wait()
+                simulations.enter_context(kit.running(recorded, *paths, pause_s=0.1, first=840))
+
+        finished = train(*paths, "source.on_lost=wait", on_turn=restart)
+    assert finished.summary["status"] == "ended", finished.explain()
+    dropped = [e for e in finished.events("frame/dropped") if e["stream"].endswith("#2")]
+    assert [(e["step"], e["value"], e["why"]) for e in dropped] == [(840, 4, PARTIAL)]
+    later = [e["step"] for e in finished.events("stream/iteration") if e["stream"].endswith("#2")]
+    assert later == [840, 860, 880, 900]
+    assert finished.summary["ledger_closed"]
+    assert PARTIAL in caplog.text
+
+
+def test_radiation_of_an_earlier_simulation_is_not_joined(train, from_files, recorded, tmp_path):
+    paths = tmp_path / "p.sst", tmp_path / "r.bp5"
+    with kit.running(recorded, tmp_path / "earlier.bp5", paths[1], first=880) as earlier:
+        assert earlier.wait(60) == 0
+    with kit.running(recorded, *paths, pause_s=0.3):
+        assert_same_training(train(*paths), from_files)
+
+
+def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path):
+    paths = tmp_path / "unused.bp5", tmp_path / "r.bp5"
+    numbers = []
+
+    def read_until(number):
+        until = time.monotonic() + 60
+        while number not in numbers and time.monotonic() < until:
+            if (arrival := reader.poll()) is not None:
+                numbers.append(arrival.iteration)
+                arrival.release()
+            time.sleep(0.01)
+
+    with kit.running(recorded, *paths, last=840):
+        reader = open_reader("bp5", paths[1], name="radiation", deadline_s=60, idle_s=60)
+        read_until(840)
+    with closing(reader), kit.running(recorded, *paths, first=820):
+        read_until(900)
+    assert numbers == [800, 820, 840, 820, 840, 860, 880, 900]
+
+
+# ---------------------------------------------------------------- several simulations
+
+
+@pytest.fixture
+def train_members(run_small, config):
+    def run(source, *overrides, inline=True, name="run"):
+        settings = yaml.safe_load(config) | {"source": source}
+        text = yaml.safe_dump(settings)
+        return run_small(*SHORT, *overrides, text=text, inline=inline, name=name)
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def pairs(files, tmp_path_factory):
+    folders = [tmp_path_factory.mktemp("simulation") for _ in range(2)]
+    return [
+        [str(shutil.copytree(file, folder / file.name)) for file in files] for folder in folders
+    ]
+
+
+def member_command(recorded, *paths, **changes):
+    return [sys.executable, kit.__file__, json.dumps([str(recorded), paths, 0.0, changes])]
+
+
+def test_finished_simulations_are_members_and_one_is_held_out(train_members, pairs, chain):
+    finished = train_members({"ensemble": {"files": pairs}})
+    summary = finished.summary
+    assert summary["status"] == "ended", finished.explain()
+    assert (summary["frames_dropped"], summary["held_out_samples"]) == (0, 24)
+    assert sorted(member["held_out"] for member in summary["ensemble"]["members"]) == [False, True]
+
+    with closing(finished_feed([*map(Path, pairs[0])], name="member", layout=None)) as feed:
+        frames = []
+        while feed.state() is StreamState.RUNNING:
+            if (output := feed.poll()) is not None:
+                arrival = open_layout(output.content, "member", StreamWarnings("member"))
+                frames += Selection(chain).copy(arrival).frames
+    assert_expected(chain, frames)
+
+
+@pytest.mark.parametrize(
+    ("particles", "radiation", "inline"),
+    [
+        ("p.sst", "r.bp5", True),
+        slow("p.sst", "r_%T.h5", True),
+        slow("p.bp5", "r.bp5", True),
+        slow("p.sst", "r.sst", False),
+    ],
+)
+def test_members_with_secondary_streams_train_like_their_files(
+    train_members, pairs, recorded, request, particles, radiation, inline
+):
+    if not inline:
+        request.getfixturevalue("ray_session")
+    expected = train_members({"ensemble": {"files": pairs}}, name="files")
+    command = member_command(recorded, particles, radiation)
+    ensemble = {"command": command, "members": 2, "output": particles, "retries": 0}
+    source = {"ensemble": ensemble, "secondary_streams": {"radiation": radiation}}
+    assert_same_training(train_members(source, inline=inline), expected)
+
+
+def test_outputs_without_radiation_are_skipped(train_members, recorded, tmp_path, caplog):
+    with kit.running(recorded, tmp_path / "unused.bp5", tmp_path / "r.bp5", first=860) as writer:
+        assert writer.wait(60) == 0
+    files = [[str(recorded / kit.RECORDINGS[0]), str(tmp_path / "r.bp5")]]
+    summary = train_members({"ensemble": {"files": files}}).summary
+    assert (summary["status"], summary["frames_seen"]) == ("ended", 12)
+    assert "r.bp5 lacks are skipped" in caplog.text
+
+
+def test_a_member_without_its_radiation_fails(train_members, recorded):
+    command = member_command(recorded, "p.bp5", "elsewhere.bp5")
+    ensemble = {"command": command, "members": 1, "output": "p.bp5", "retries": 0}
+    source = {"ensemble": ensemble, "secondary_streams": {"radiation": "r.bp5"}}
+    summary = train_members(source).summary
+    assert summary["status"] == "failed"
+    assert re.search(r"it wrote nothing to .*members/0-1/r\.bp5", summary["reason"])
+
+
+@pytest.mark.parametrize(
+    ("ensemble", "radiation", "cause"),
+    [
+        ({"files": [["a.bp5", "b.bp5"]]}, None, "no finished series at 'a.bp5'"),
+        ({"files": ["a.bp5", "a.bp5"]}, None, "lists a simulation twice"),
+        ({"files": ["a.bp5"], "members": [{"a": 1}, {"a": 2}]}, None, "parameters of all 1"),
+        ({"files": ["a.bp5"]}, "r.bp5", "in 'ensemble.files'"),
+        ({"command": "true", "members": 2}, "r.bp5", "name the main one"),
+        ({"command": "true", "members": 2, "output": "p.sst"}, "/r.bp5", "inside the member's"),
+        ({"command": "true", "members": 2, "output": "p.bp5"}, "r.sst", "must be live too"),
+    ],
+)
+def test_unusable_members_are_refused(config, ensemble, radiation, cause):
+    source = {"ensemble": ensemble, "secondary_streams": {"r": radiation} if radiation else {}}
+    with pytest.raises(ConfigError, match=cause):
+        load_plan(yaml.safe_load(config) | {"source": source})
+
+
+class Scripted:
+    """A feed whose outputs are those that a test has appended."""
+
+    def __init__(self):
+        self.numbers = []
+        self.empty_at = 0.0
+
+    def poll(self):
+        if not self.numbers:
+            self.empty_at = time.monotonic()
+            return None
+        number = self.numbers.pop(0)
+        return Output.of(Layout(iteration=number, hosts=(), boxes=1))
+
+    def state(self):
+        return StreamState.RUNNING
+
+
+@pytest.mark.parametrize("periods", [(1, 8), (8, 1), (2, 3)])
+def test_streams_with_other_periods_do_not_block_a_member(monkeypatch, periods):
+    feeds = Scripted(), Scripted()
+    monkeypatch.setattr(joined_feed, "GRACE_S", 0.0)
+    monkeypatch.setattr(joined_feed.Secondary, "open", lambda _: feeds[1])
+    secondary = joined_feed.Secondary(path=Path("r.sst"), follows=True, options={"name": "m"})
+    joined = joined_feed.JoinedFeed(lambda: feeds[0], [secondary])
+    found = []
+    for step in range(25):
+        for feed, period in zip(feeds, periods, strict=True):
+            feed.numbers += [step] * (step % period == 0)
+            found += [output.iteration for _ in range(20) if (output := joined.poll())]
+            assert not feed.numbers  # the simulation waits until its output is taken
+    assert found == [*range(0, 25, math.lcm(*periods))]
+
+
+def test_finished_members_need_no_simulation_nodes(config, pairs):
+    plan = load_plan(yaml.safe_load(config) | {"source": {"ensemble": {"files": pairs}}})
+    assert SlurmSettings(nodes=2).writer_nodes(plan.config) == 0

@@ -5,6 +5,7 @@ PIConGPU, one process writes the chunks of all ranks.
 """
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -21,22 +22,23 @@ OF_THE_ENCODING = ("iterationEncoding", "iterationFormat", "basePath", "snapshot
 
 def manual_settings(page="picongpu.md"):
     """Return the stream.json of a page of the manual."""
-    return json.loads(re.search(r"```json(.*?)```", (ROOT / "docs" / page).read_text(), re.S)[1])
+    blocks = re.findall(r"```json(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
+    return next(settings for settings in map(json.loads, blocks) if "adios2" in settings)
 
 
 @contextmanager
 def running(recorded, particles, radiation, *, pause_s=0.0, **changes):
     """Write the two recordings in a folder to new paths, in a process.
 
-    Streams get the manual's settings. `changes` are `encoding`, and `readers` of each series.
+    They get the manual's settings. `changes` are `encoding`, `readers` of each stream, and the
+    `first` and `last` iteration; a simulation that stops early crashes once its input is closed.
     """
     arguments = json.dumps([str(recorded), [str(particles), str(radiation)], pause_s, changes])
-    process = subprocess.Popen([sys.executable, __file__, arguments])
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
+    with subprocess.Popen([sys.executable, __file__, arguments], stdin=subprocess.PIPE) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def stream_settings(index, encoding=None, readers=(1, 1)):
@@ -100,14 +102,24 @@ def main(recorded, paths, pause_s, changes):
 
     inputs = [io.Series(f"{recorded}/{name}", io.Access.read_only) for name in RECORDINGS]
     outputs = {}
-    for number in list(inputs[0].iterations):
+    numbers = list(inputs[0].iterations)
+    first = changes.pop("first", numbers[0])
+    last = changes.pop("last", numbers[-1])
+    for number in numbers[numbers.index(first) : numbers.index(last) + 1]:
         for index, (old, path) in enumerate(zip(inputs, paths, strict=True)):
             if path not in outputs:
-                settings = stream_settings(index, **changes) if path.endswith(".sst") else {}
+                settings = stream_settings(index, **changes)
+                if not path.endswith(".sst"):
+                    del settings["adios2"]
+                if "%T" in path:
+                    settings = {}
                 outputs[path] = io.Series(path, io.Access.create, json.dumps(settings))
                 copy_attributes(old, outputs[path])
             copy_iteration(old.iterations[number], outputs[path].write_iterations()[number])
             time.sleep(pause_s)
+    if last != numbers[-1]:
+        sys.stdin.read()
+        os._exit(1)
     for series in outputs.values():
         series.close()
 

@@ -6,13 +6,15 @@ import json
 import math
 import textwrap
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 import yaml
 
 from workflow.config.examples import example_text
 from workflow.config.yaml import load_yaml
-from workflow.errors import ConfigError
+from workflow.contract.comparison import is_same_direction
+from workflow.errors import BillowError, ConfigError
+from workflow.ingest.detectors import Detectors, recorded_detectors
 from workflow.suggestion.inventory import Inventory
 
 EXAMPLE = "khi-3d"  # supplies the model and its training settings
@@ -20,6 +22,8 @@ PER_RANK = "Amplitude_distributed"  # (ranks, directions, frequencies)
 SUMMED = "Amplitude"  # over ranks and time
 FILE_STEM = "_radAmplitudes"  # follows the species in the name of PIConGPU's radiation output
 TIME_TOLERANCE = 1e-4  # relative; PIConGPU stores times in single precision
+BAND_END = 30.0  # [omega_pe]; the Nyquist cutoffs of the example's flows are at 41 and 62
+ALONG_X = ((1.0, 0.0, 0.0), (-1.0, 0.0, 0.0))
 STALL_BUDGET = 0.05  # on a live stream, train less rather than hold the simulation up
 STEPS_PER_SAMPLE = 20  # limits the training after the end of a short recording
 
@@ -28,8 +32,12 @@ TEMPLATE = """\
 #   billow run THIS.yaml --out runs/inversion
 #   billow evaluate runs/inversion --plot
 #
-# To train on a running PIConGPU, build it with radiation (-DPARAM_RADIATION=1 in its
-# KelvinHelmholtz example), replace both paths under `source`, and give it these options:
+# PIConGPU's KelvinHelmholtz example radiates if it is built with
+# -DPARAM_OVERWRITES:LIST=-DPARAM_RADIATION=1. Observe along +x and -x (radiationObserver.param),
+# without a window (radiation.param). Its seed is compiled in (random.param), so change that and
+# build again for another simulation.
+#
+# To train while it runs, replace both paths under `source`, and give it these options:
 #   --openPMD.period {period} --openPMD.file simData --openPMD.ext sst --openPMD.infix NULL
 #   --openPMD.source '{selection},fields_all' --openPMD.json @/path/to/stream.json
 #   --{plugin}.period 1 --{plugin}.dump {dump} --{plugin}.distributedAmplitude 1
@@ -55,8 +63,7 @@ transforms:
       particles: {points}
       short: repeat
     - {{use: "transforms.phase_space:PhaseSpace", species: {species}, change: {change}}}
-    # `direction` is an index into the {directions} observation direction(s) of this output.
-    - {{use: "transforms.spectrum:LogSpectrum", frequencies: {frequencies}, direction: 0}}
+{spectra}
 {normaliser}
 {validation}
 {replay}
@@ -64,6 +71,17 @@ transforms:
 {learners}
 limits: {{steps_after_end: {steps}}}   # {example} takes {example_steps} for thousands of samples
 """
+ONE_DETECTOR = """\
+# `direction` is an index into the {directions} observation direction(s) of this output. Without
+# both +x and -x, only a numerical cutoff in the spectrum shows the direction of the flow.
+- {spectrum}"""
+TWO_DETECTORS = """\
+# Doppler beaming makes a flow brighter in its own direction, so these look along +x and -x.
+# {band}
+- {spectrum}
+- {opposite}"""
+BAND = f"They end below {BAND_END:g} omega_pe, as a numerical cutoff affects higher frequencies."
+NO_BAND = "Set `end_frequency` to leave out the frequencies near the Nyquist cutoff."
 
 
 def suggest_inversion_config(
@@ -82,7 +100,7 @@ def suggest_inversion_config(
     """
     particles, radiation = _assign_roles(first, second)
     common = _common_iterations(particles, radiation)
-    ranks, directions, frequencies = radiation.meshes[PER_RANK].shape
+    ranks = radiation.meshes[PER_RANK].shape[0]
     if max(particles.boxes) != ranks:
         raise ConfigError(
             f"{radiation.path} has the spectra of {ranks} rank(s), but {particles.path} has "
@@ -97,7 +115,11 @@ def suggest_inversion_config(
     subsample = recipe["transforms"]["chain"][0]
     normaliser = recipe["transforms"]["normaliser"]
     model = recipe["learners"]["model"]
-    model["spectra"] = {"spectrum": frequencies}
+    try:
+        detectors = recorded_detectors([particles.path, radiation.path], species)
+    except BillowError:  # the inventories are enough for one detector
+        detectors = None
+    spectra, model["spectra"] = _spectra(radiation, detectors)
     if not has_change:
         model["autoencoder"]["features"] = 3
         normaliser["groups"] = {"particles": [[0, 1, 2]]}
@@ -107,6 +129,9 @@ def suggest_inversion_config(
     samples = ranks * len(common)
     replay = recipe["replay"]
     replay["batch_size"] = min(replay["batch_size"], max(2, samples // 2))
+    mirror_in_x = replay.pop("augment")[0]
+    if len(model["spectra"]) == 2:
+        replay["augment"] = [mirror_in_x | {"columns": [0, 3] if has_change else [0]}]
     replay["stall_budget"] = STALL_BUDGET
     example_steps = recipe["limits"]["steps_after_end"]
 
@@ -123,8 +148,7 @@ def suggest_inversion_config(
         species=_quote(species),
         points=subsample["particles"],
         change="always" if has_change else "never",
-        directions=directions,
-        frequencies=frequencies,
+        spectra=textwrap.indent(spectra, "    "),
         normaliser=textwrap.indent(_section("normaliser", normaliser), "  "),
         validation=_section("validation", validation),
         replay=_section("replay", replay),
@@ -133,6 +157,50 @@ def suggest_inversion_config(
         steps=min(example_steps, STEPS_PER_SAMPLE * samples),
         example_steps=example_steps,
     )
+
+
+def _spectra(radiation: Inventory, detectors: Detectors | None) -> tuple[str, dict[str, int]]:
+    """Return the YAML of the stages that make spectra, and the length of each spectrum."""
+    record = radiation.meshes[PER_RANK]
+    _, directions, frequencies = record.shape
+    stage: dict[str, object] = {
+        "use": "transforms.spectrum:LogSpectrum",
+        "frequencies": frequencies,
+    }
+    if record.units:
+        stage["unit_si"] = next(iter(record.units.values())).si
+    found = detectors.directions if detectors else ()
+    along_x = [_index_of(direction, found) for direction in ALONG_X]
+    if detectors is None or None in along_x:
+        spectrum = _inline(stage | {"direction": along_x[0] or 0})
+        return ONE_DETECTOR.format(directions=directions, spectrum=spectrum), {
+            "spectrum": frequencies
+        }
+    length = _band_length(detectors)
+    if length:
+        stage["end_frequency"] = length
+    text = TWO_DETECTORS.format(
+        band=BAND if length else NO_BAND,
+        spectrum=_inline(stage | {"direction": along_x[0]}),
+        opposite=_inline(stage | {"direction": along_x[1], "name": "opposite"}),
+    )
+    return text, dict.fromkeys(("spectrum", "opposite"), length or frequencies)
+
+
+def _index_of(wanted: Sequence[float], directions: Sequence[Sequence[float]]) -> int | None:
+    matches = (i for i, direction in enumerate(directions) if is_same_direction(direction, wanted))
+    return next(matches, None)
+
+
+def _band_length(detectors: Detectors) -> int:
+    """Return the number of leading frequencies below `BAND_END`, or 0 if that is unknown."""
+    if detectors.unit != "omega_pe":
+        return 0
+    return len([*takewhile(lambda omega: omega < BAND_END, detectors.omega)])
+
+
+def _inline(stage: dict[str, object]) -> str:
+    return yaml.safe_dump(stage, sort_keys=False, default_flow_style=True, width=math.inf).strip()
 
 
 def _assign_roles(first: Inventory, second: Inventory) -> tuple[Inventory, Inventory]:
