@@ -192,6 +192,7 @@ class IngestCoordinator:
         self.status.begin(stream)
         self._producer_absent = self.iterations > 0
         self.in_flight.begin(stream)
+        self.stream_join.note_main_contact(None)
         self.stream_join.begin()
         for reader in self.readers.values():
             reader.reset()  # all first, or `lose` would apply old states to the new stream

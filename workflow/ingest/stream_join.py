@@ -174,14 +174,13 @@ class StreamJoin:
         self._main_is_over = False
         self._warned: set[str] = set()
         self._age_checked: set[str] = set()  # names of streams
-        self._main_opened_ns: float = math.inf  # when the writer of a live main stream opened it
+        self._main_opened_ns: float = 0  # when the writer of a live main stream opened it, if known
 
     # ------------------------------------------------------------ for the main stream's readers
 
     def begin(self) -> None:
         """Open or reopen all secondary streams for a new restart generation."""
         self._main_is_over = False
-        self._main_opened_ns = math.inf
         for stream in self.streams:
             stream.awaited_since = time.monotonic()
             if stream.node is None:
@@ -312,14 +311,17 @@ class StreamJoin:
             self._warned.add(key)
             log.warning("%s", message)
 
-    def note_main_contact(self, main: Contact) -> None:
-        """Record the connection details of the main stream."""
-        self._main_opened_ns = main.mark[1] if main.mark else 0
+    def note_main_contact(self, main: Contact | None) -> None:
+        """Record the connection details of the main stream, or that its writer is yet to come."""
+        if main is None:
+            self._main_opened_ns = math.inf
+        else:
+            self._main_opened_ns = main.mark[1] if main.mark else 0
 
     def _is_older_than_main(self, stream: SecondaryStream) -> bool:
         """Return whether it is files that the writer of a live main stream has not touched."""
         endpoint = stream.endpoint
-        if endpoint.live or not self._main_is_live:
+        if endpoint.live or not (self._main_is_live and self._main_opened_ns):
             return False
         return last_written_ns(Path(endpoint.path), endpoint.engine) < self._main_opened_ns
 

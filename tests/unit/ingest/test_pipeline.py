@@ -74,13 +74,25 @@ def test_other_spectra_are_refused(trained, other, words):
     [
         ({"omega": (2.0, 4.0, 8.0)}, "plasma frequency"),
         ({"interval": (40, 4.0)}, "outputs were left out"),
-        ({"si": 4.0}, "unitSI 4, but the model uses 1"),
     ],
 )
 def test_spectra_that_may_be_meant_cause_one_warning(trained, other, words, caplog):
     for directions in ([RIGHT], [RIGHT, UP]):
         assert trained.sample(radiation(directions, **other)).arrays
     assert caplog.text.count(words) == 1
+
+
+def test_spectra_are_converted_to_the_unit_of_the_model(trained, caplog):
+    stored, converted = (trained.sample(radiation(si=si)).arrays["spectrum"] for si in (1.0, 4.0))
+    np.testing.assert_allclose(converted - stored, np.log(4), rtol=1e-6)
+    assert not caplog.text
+
+
+def test_a_run_without_a_unit_warns_of_spectra_with_another(caplog):
+    pipeline = Pipeline(CHAIN, seed=1)
+    for si in (1.0, 4.0):
+        pipeline.sample(radiation(si=si))
+    assert "unitSI 4, but the model uses 1" in caplog.text
 
 
 def test_the_exposure_is_the_interval_of_the_outputs_that_have_spectra():
