@@ -15,6 +15,7 @@ import psutil
 import pytest
 import yaml
 
+import billow
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, file_name, followed_blocks, name
 from tests.integration.test_wheel import clean_environment
 from tests.integration.test_wheel import executable as executable
@@ -149,4 +150,7 @@ def test_config_fragment_is_valid(code):
     config = yaml.safe_load((ROOT / "configs" / example).read_text())
     for key, value in yaml.safe_load(code).items():
         config[key] = config.get(key, {}) | value if isinstance(value, dict) else value
-    load_plan(config)
+    if " files:" in code:  # a plan would look for them
+        billow.load_config(config)
+    else:
+        load_plan(config)
