@@ -345,7 +345,7 @@ def test_a_restart_costs_only_its_first_spectrum(train, recorded, tmp_path, capl
         first = simulations.enter_context(kit.running(recorded, *paths, last=840))
 
         def restart(run):
-            if run.ingest.in_flight.outcomes.samples == 8 and not first.stdin.closed:
+            if run.ingest.in_flight.outcomes.samples >= 8 and not first.stdin.closed:
                 first.stdin.close()
                 first.wait()
                 simulations.enter_context(kit.running(recorded, *paths, pause_s=0.1, first=840))
