@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from workflow.config.source import SourceConfig
 from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.feeds import Feed, MakeFeed, OpenFeed, Output
+from workflow.ensemble.feeds import SCAN_S, Feed, MakeFeed, OpenFeed, Output
 from workflow.ensemble.joined_feed import JoinedFeed, Secondary, finished_feed
 from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
@@ -32,7 +32,6 @@ log = logging.getLogger(__name__)
 
 EXIT_S = 2.0  # time for a member to exit after SIGTERM, or after its stream broke
 DRAIN_S = 10.0  # time for the end of a stream to arrive after its writer exited
-SCAN_S = 0.05  # interval between searches for a member's stream
 NOT_INHERITED = ("Queue", "Rendezvous", "Reserve")  # SST parameters that could lose outputs
 # Leads a member's process group, and ends the group if the owner of its input dies.
 GUARD = ("/bin/sh", "-c", "trap '' TERM; read _; kill -TERM 0; sleep 2; kill -KILL 0")

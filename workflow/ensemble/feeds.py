@@ -18,6 +18,8 @@ from workflow.streams.openpmd.schema import PATCHES, Layout, stored_type
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import StreamState
 
+SCAN_S = 0.05  # interval between searches for a member's streams
+
 
 @dataclass(frozen=True, kw_only=True)
 class Output:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from workflow.ensemble.feeds import Feed, MakeFeed, Output, StreamFeed
+from workflow.ensemble.feeds import SCAN_S, Feed, MakeFeed, Output, StreamFeed
 from workflow.ensemble.live_feed import LiveFeed
 from workflow.errors import NodeLost
 from workflow.streams.files.queue import existing_files
@@ -32,7 +32,6 @@ T = TypeVar("T")
 GROUPS = {"/meshesPath": MESHES, "/particlesPath": PARTICLES}  # attributes, with their defaults
 GRACE_S = 1.0  # for an output that is written to get through its reader
 LAST_OUTPUT_S = 5.0  # for a secondary stream, after the end of a live main stream
-SCAN_S = 0.05  # interval between searches for a secondary stream
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +86,7 @@ class _Queue:
         self.read_at = time.monotonic()  # when the newest arrived, or the stream ended
         self.empty_at = 0.0  # up to which no further one has arrived
         self.is_over = False
+        self.has_matched = False  # with the main stream
 
     def read(self, most: int) -> None:
         """Take one more output, unless there are `most` already."""
@@ -121,7 +121,6 @@ class JoinedFeed:
         self._main = _Queue(open_main)
         self._others: list[tuple[Secondary, _Queue]] = []
         self._ahead = 1 + max(secondary.window for secondary in secondaries)
-        self._matches = [0] * len(secondaries)
         self._warnings = StreamWarnings(secondaries[0].options["name"])
         self.empty_at = 0.0
         try:
@@ -144,10 +143,10 @@ class JoinedFeed:
 
     def _join(self, output: Output) -> Output | None:
         is_complete = True
-        for number, (secondary, queue) in enumerate(self._others):
+        for secondary, queue in self._others:
             if queue.outputs and queue.outputs[0].iteration == output.iteration:
                 output = _joined(output, queue.outputs.popleft())
-                self._matches[number] += 1
+                queue.has_matched = True
             else:
                 is_complete = False
                 why = f"outputs that {secondary.path} lacks are skipped"
@@ -182,10 +181,10 @@ class JoinedFeed:
         return len(main.outputs) > secondary.window and queue.is_silent(main, GRACE_S)
 
     def _require_matches(self) -> None:
-        for (secondary, queue), matches in zip(self._others, self._matches, strict=True):
+        for secondary, queue in self._others:
             if queue.feed is None:
                 raise _missing(secondary)
-            if not matches:
+            if not queue.has_matched:
                 raise NodeLost(f"{secondary.path} has no iteration in common with its main stream")
 
     def state(self) -> StreamState:
