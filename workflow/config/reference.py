@@ -157,7 +157,9 @@ def _type(schema: Mapping[str, Any]) -> str:
         return ", ".join(f"`{choice}`" for choice in schema["enum"])
     kind = schema.get("type", "section")
     if kind == "array":
-        return f"list of {_type(schema['items'])}s"
+        item = _type(schema["items"])
+        is_nested = item.startswith("list of")
+        return f"list of {item.replace('list', 'lists', 1) if is_nested else item + 's'}"
     if kind == "object":
         return "mapping" if isinstance(schema.get("additionalProperties"), dict) else "plug-in"
     bounds = [
