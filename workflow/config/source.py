@@ -170,7 +170,8 @@ class SourceConfig(ConfigSection):
     contact: Location | None = Field(
         None,
         description="Path of external data: an SST contact file, an archive, a BP, HDF5, JSON, "
-        "NetCDF, Zarr or .npy series, or a `.pmd` file or folder that stands for one.",
+        "NetCDF, GRIB, Zarr, .npy, .pt or VTK series, an OpenFOAM case, or a `.pmd` file or folder "
+        "that stands for one.",
     )
     layout: SourceLayout | None = Field(
         None,
@@ -308,6 +309,11 @@ class SourceConfig(ConfigSection):
                 raise ValueError(
                     f"secondary stream '{name}' must be inside the member's folder and have an "
                     "extension, such as radiationOpenPMD/e_radAmplitudes.bp5"
+                )
+            if secondary.engine is not None:
+                raise ValueError(
+                    f"remove the engine of secondary stream '{name}': for a member it follows from "
+                    "the extension, which is .sst for a live stream"
                 )
             if path.suffix == ".sst" and not ensemble.output.endswith(".sst"):
                 raise ValueError(
