@@ -64,7 +64,8 @@ Seconds = Annotated[float, Field(gt=0, le=MAX_SECONDS)]
 Rate = Annotated[float, Field(gt=0, le=MAX_SIZE)]
 Devices = Annotated[float, Field(ge=0, le=MAX_REPEATS)]
 Engine = Annotated[
-    Literal["sst", "bp5", "zarr", "hdf5", "json", "netcdf", "npy"], BeforeValidator(_lower_case)
+    Literal["sst", "bp5", "zarr", "hdf5", "json", "netcdf", "npy", "vtk", "xarray", "torch"],
+    BeforeValidator(_lower_case),
 ]
 Text = Annotated[str, BeforeValidator(_as_text)]
 Name = Annotated[Text, AfterValidator(_check_name)]

@@ -1,4 +1,4 @@
-"""Units as text. Pint interprets those that files give."""
+"""Units as text. Pint interprets those that files give, and UDUNITS where it is installed."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"(?i)\bdeg(?:rees?)?[ _.]*c(?:elsius)?\b|\bcelsius\b": "degC",
     r"(?i)\bdeg(?:rees?)?[ _.]*k(?:elvin)?\b|\bkelvin\b": "K",
     r"(?i)\bdegrees?_?(?:north|east|n|e)\b": "degree",
+    r"\bmb\b": "millibar",
+    r"^\s*/": "1/",
     r"(?<=[A-Za-z])(?<!\d[eE])(-?\d)": r"^\1",
     r"\.(?=[A-Za-z])(?![eE]-?\d)": " ",
 }
@@ -29,12 +31,22 @@ def unit_text(dimension: tuple[float, ...]) -> str:
 @lru_cache(maxsize=1024)
 def same_unit(first: str, second: str) -> bool:
     """Return whether two texts are spellings of one unit, such as "m/s" and "m s-1"."""
-    if first == second:
+    if first == second or _same_for_udunits(first, second):
         return True
     one, other = _in_base_units(first), _in_base_units(second)
     if one is None or other is None:
         return first.casefold() == second.casefold()
     return bool(one.units == other.units) and math.isclose(one.magnitude, other.magnitude)
+
+
+def _same_for_udunits(first: str, second: str) -> bool:
+    try:
+        from cf_units import Unit
+
+        one, other = Unit(first), Unit(second)
+    except (ImportError, ValueError):
+        return False
+    return bool(one.is_udunits() and one == other)
 
 
 def seconds_in(unit: str) -> float | None:

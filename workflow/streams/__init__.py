@@ -11,12 +11,13 @@ Engines:
 - `zarr`: a finished or growing archive (see docs/streams.md).
 - `hdf5`, `json`: a file or a series of files, read-only; they require the `hdf5` extra.
 - `netcdf`, `npy`: likewise, with a layout. So are `hdf5` and `zarr` files that are not openPMD.
+- `vtk`, `xarray`, `torch`: likewise, through PyVista, a plug-in of xarray, or `torch.load`.
 
 Within one process, use `MemoryStream`.
 
 `readers` and `writers` have a module per format. They build on `openpmd`, which converts between
-frames and steps, on the formats' own packages (`adios`, `archive`, `hdf5`, `layouts`), and on `sst`
-and `files`.
+frames and steps, on the formats' own packages (`adios`, `archive`, `hdf5`, `layouts`, `vtk`), and
+on `sst` and `files`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import TYPE_CHECKING
 
 from workflow.streams.backpressure import Backpressure, check_backpressure
 from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.libraries import LIBRARY_ENGINES
 from workflow.streams.files.series import detect_engine
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.schema import check_encoding
@@ -136,7 +138,7 @@ def describe(
     if engine.lower() in READERS:
         path = resolve_engine_path(path, engine, layout)
         refuse_foreign(path)
-    if engine.lower() in ("zarr", "hdf5", "json", "netcdf", "npy"):
+    if engine.lower() in ("zarr", "hdf5", "json", "netcdf", "npy", *LIBRARY_ENGINES):
         from workflow.streams.readers.probe import describe as describe_in_process
 
         return describe_in_process(path, engine, layout=layout)

@@ -4,6 +4,7 @@ With C predicted channels, h input frames and k steps, the arrays are
 
     "input"    (h C + k E, *grid)   the frames, then E given channels for each step
     "target"   (k, C, *grid)
+    a mesh     as in a sample of one step: "positions" and "edges"
     others     (k, ...)
 
 A sample of one step has no axis of steps.
@@ -19,6 +20,10 @@ from workflow.types import Array
 
 INPUT = "input"
 TARGET = "target"
+POSITIONS = "positions"
+EDGES = "edges"
+MESH = (POSITIONS, EDGES)
+PRESCRIBED = "prescribed"  # boundary values, which `transforms.graph:Graph` makes for `given`
 
 
 def count_steps(arrays: Mapping[str, Array], history: int) -> int:
@@ -42,7 +47,7 @@ def single_step(arrays: Mapping[str, Array], history: int, step: int = -1) -> Ma
         *(targets[i] for i in range(max(0, step - history), step)),
         channel_range(first, frames + step * given, frames + (step + 1) * given),
     ]
-    others = {n: a[step] if a.shape[:1] == (steps,) else a for n, a in arrays.items() if n != INPUT}
+    others = {n: a[step] if _has_steps(n, a, steps) else a for n, a in arrays.items() if n != INPUT}
     return {**others, INPUT: stored.concatenate([part for part in parts if len(part)])}
 
 
@@ -51,10 +56,14 @@ def step_shapes(arrays: Mapping[str, Array], history: int) -> dict[str, tuple[in
     steps = count_steps(arrays, history)
     if steps == 1:
         return {name: array.shape for name, array in arrays.items()}
-    shapes = {n: a.shape[1:] if a.shape[:1] == (steps,) else a.shape for n, a in arrays.items()}
+    shapes = {n: a.shape[1:] if _has_steps(n, a, steps) else a.shape for n, a in arrays.items()}
     frames = history * arrays[TARGET].shape[1]
     given = (len(arrays[INPUT]) - frames) // steps
     return shapes | {INPUT: (frames + given, *arrays[INPUT].shape[1:])}
+
+
+def _has_steps(name: str, array: Array, steps: int) -> bool:
+    return name not in MESH and array.shape[:1] == (steps,)
 
 
 def channel_range(array: Array, first: int, last: int) -> Array:

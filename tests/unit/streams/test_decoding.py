@@ -159,10 +159,12 @@ def test_spellings_of_a_unit_are_equal_and_other_units_are_not():
         ["K", "kelvin", "degK", "Kelvin"],
         ["degC", "degree_C", "Celsius", "deg C", "°C", "degrees_Celsius"],
         ["degF"],
-        ["m/s", "m s-1", "m s**-1", "m.s-1", "m s^-1", "meter second-1"],
+        ["m/s", "m s-1", "m s**-1", "m.s-1", "m s^-1", "meter second-1", "Meters/Second"],
+        ["/s", "s-1", "Hz"],
+        ["degC/s", "K/s"],
         ["cm/s"],
-        ["hPa", "mbar", "100 Pa"],
-        ["Pa", "N m-2", "m^-1 kg s^-2"],
+        ["hPa", "mbar", "100 Pa", "mb", "millibars"],
+        ["Pa", "Pascal", "N m-2", "m^-1 kg s^-2"],
         ["1", "kg kg-1"],
         ["g/kg", "1e-3"],
         ["psu", "PSU"],
@@ -240,11 +242,11 @@ def test_a_rank_may_lag_in_an_unlimited_virtual_dataset(tmp_path):
 
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("written", [1, 2])
-def test_absent_zarr_chunks_are_named(tmp_path, caplog, version, written):
+def test_absent_zarr_chunks_are_invalid(tmp_path, caplog, version, written):
     group = zarr.open_group(tmp_path / "a.zarr", zarr_format=version)
     options = {"chunks": (1, 4, 4), "config": {"write_empty_chunks": True}}
     group.create_array("u", shape=(2, 4, 4), dtype="f4", **options)[:written] = 0
-    assert not values_of(tmp_path / "a.zarr").any()
+    np.testing.assert_equal(values_of(tmp_path / "a.zarr")[:, 0, 0], [0, [np.nan, 0][written - 1]])
     assert ("chunks of 'u' are absent" in caplog.text) == (written == 1)
 
 

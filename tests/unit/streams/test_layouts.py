@@ -266,7 +266,7 @@ def test_truncated_and_pickled_files_are_refused(tmp_path):
 @pytest.mark.parametrize(
     ("file", "text", "name"),
     [
-        ("out/T_0005.vtu", "<VTKFile", "VTK output"),
+        ("out/T_0005.xmf", "<Xdmf", "XDMF file"),
         ("out/diags/plt00000/Header", "HyperCLaw-V1.1", "AMReX plotfile.*format = openpmd"),
         ("out/melt.out", "ITEM: TIMESTEP", "LAMMPS text dump"),
     ],

@@ -22,7 +22,7 @@ from workflow.streams.files.series import (
     series_exists,
 )
 from workflow.streams.generator import is_generator
-from workflow.streams.layouts.formats import is_openpmd
+from workflow.streams.layouts.formats import NEVER_OPENPMD, is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.sst.contact import resolve_stream
 from workflow.transform_abilities import supports
@@ -81,7 +81,7 @@ def _schema_of_producer(source: SourceConfig, producer: Producer) -> SourceSchem
 
 def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
     engine = source.stream.engine
-    if source.layout is None and engine in ("netcdf", "npy"):
+    if source.layout is None and engine in NEVER_OPENPMD:
         raise ConfigError(streams.needs_layout(contact))
     if source.follow:
         existing_files(Path(contact), engine)  # refuses an ambiguous source

@@ -6,41 +6,44 @@ from itertools import islice
 from pathlib import Path
 
 from workflow.errors import ConfigError
+from workflow.streams.files.libraries import library_engine
 from workflow.streams.files.names import glob_files, is_glob
-from workflow.streams.files.series import PATTERN, SEARCH_DEPTH, engine_of_content
+from workflow.streams.files.series import (
+    PATTERN,
+    SEARCH_DEPTH,
+    detect_engine,
+    engine_of_content,
+    find_series,
+)
 
 RECIPE = (
     "To train on it as it is, read it in a Python generator; see the recipe under "
     '"Other formats" in docs/layouts.md.'
 )
-VTK = ("vtk", "vtu", "vti", "vtr", "vts", "vtp", "vtm", "pvd", "pvtu", "pvti", "pvtr", "pvts")
 SUFFIXES = {
-    **dict.fromkeys(VTK, "VTK output"),
     **dict.fromkeys(("xdmf", "xmf"), "an XDMF file"),
     **dict.fromkeys(("csv", "tsv", "txt", "dat", "xyz"), "a text table or dump"),
     **dict.fromkeys(("lammpstrj", "dump"), "a LAMMPS text dump"),
-    **dict.fromkeys(("grib", "grib2", "grb"), "GRIB output"),
     **dict.fromkeys(("dcd", "xtc", "trr", "gsd"), "a molecular dynamics trajectory"),
     "npz": "a NumPy .npz archive",
     "mat": "a MATLAB file",
     "silo": "Silo output",
     "fits": "a FITS file",
     "plt": "Tecplot output",
-    "foam": "an OpenFOAM case",
 }
 HEADS = {
-    b"# vtk DataFile": SUFFIXES["vtk"],
-    b"<VTKFile": SUFFIXES["vtk"],
     b"<Xdmf": SUFFIXES["xdmf"],
     b"ITEM: TIMESTEP": SUFFIXES["dump"],
 }
+OWN_FOLDERS = (".bp", ".bp4", ".bp5", ".zarr")
 PLOTFILE = "an AMReX plotfile"
 ADVICE = {
     PLOTFILE: "In WarpX, set <diag>.format = openpmd to write a format that Billow reads. ",
-    SUFFIXES["xdmf"]: "If its data is in an HDF5 file, give the path of that file. ",
+    SUFFIXES["xdmf"]: "If it describes a grid, or a mesh of FEniCS, give its HDF5 file. ",
     SUFFIXES["dump"]: "LAMMPS can also write `dump h5md` or `dump netcdf`, which Billow reads. ",
 }
 MAX_ENTRIES = 200  # that are looked at in each folder
+DEEP = 6  # levels of subfolders whose series the error names
 
 
 def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
@@ -65,12 +68,30 @@ def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
         raise ConfigError(
             f"{file} is {name}, which Billow does not read. {ADVICE.get(name, '')}{RECIPE}"
         )
+    if path.is_dir() and not waiting:
+        _refuse_unknown_folder(path)
+    elif path.is_file() and path.stat().st_size and detect_engine(path, otherwise="") == "":
+        may_name_stream = waiting and (not path.suffix or Path(f"{path}.sst").exists())
+        if not may_name_stream:
+            raise ConfigError(f"{path} has an unknown format. {RECIPE}")
+
+
+def _refuse_unknown_folder(folder: Path) -> None:
+    if engine_of_content(folder) or folder.suffix in OWN_FOLDERS:
+        return
+    if deeper := find_series(folder, None, DEEP):
+        names = ", ".join(str(series) for series in deeper[:8])
+        raise ConfigError(f"{folder} has series only in deeper folders. Give one of them: {names}")
+    names = ", ".join(entry.name for entry in sorted(islice(folder.iterdir(), MAX_ENTRIES))[:3])
+    if not names:
+        raise ConfigError(f"{folder} is empty. To wait for its files, set source.follow=true.")
+    raise ConfigError(f"{folder} has only files of an unknown format, such as {names}. {RECIPE}")
 
 
 def _formats(path: Path, depth: int) -> list[tuple[Path, str]]:
-    if not path.exists() or path.suffix in (".sst", ".bp", ".bp4", ".bp5", ".zarr"):
+    if not path.exists() or path.suffix in (".sst", *OWN_FOLDERS):
         return []
-    if engine_of_content(path):
+    if engine_of_content(path) or library_engine(path):
         return []
     if path.is_file():
         with path.open("rb") as file:
@@ -80,7 +101,5 @@ def _formats(path: Path, depth: int) -> list[tuple[Path, str]]:
         return [(path, name)] if name else []
     if (path / "Header").is_file() and (path / "Level_0").is_dir():
         return [(path, PLOTFILE)]
-    if (path / "system" / "controlDict").is_file():
-        return [(path, SUFFIXES["foam"])]
     entries = islice(path.iterdir(), MAX_ENTRIES) if depth >= 0 and path.is_dir() else ()
     return [match for entry in entries for match in _formats(entry, depth - 1)]

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.streams.files import bp as bp_files
+from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.files.series import (
     HDF5_SIGNATURE,
     PATTERN,
@@ -213,14 +214,23 @@ def _files(path: Path) -> dict[int, Path]:
 
 
 def fingerprint(file: Path) -> Fingerprint:
-    """Return a value that changes when a file, a BP folder or a Zarr store is written to."""
+    """Return a value that changes when a file, a BP folder, a store or a case is written to."""
     try:
-        parts = _zarr_parts(file)
+        case = openfoam_case(file)
+        parts = _case_parts(case) if case else _zarr_parts(file)
         if not parts:
             parts = sorted([*file.glob("md.*"), *file.glob("data.*")]) if file.is_dir() else [file]
         return tuple((facts.st_size, facts.st_mtime_ns) for facts in map(Path.stat, parts))
     except OSError:
         return ()
+
+
+def _case_parts(case: Path) -> list[Path]:
+    """Return the folders that hold the times of an OpenFOAM case, and the newest time's files."""
+    folders = [folder for folder in (case, case / "processor0") if folder.is_dir()]
+    times = (entry for folder in folders for entry in folder.glob("[0-9]*") if entry.is_dir())
+    newest = max(times, key=lambda entry: entry.stat().st_mtime_ns, default=None)
+    return [*folders, *(sorted(newest.iterdir()) if newest else ())]
 
 
 def _zarr_parts(folder: Path) -> list[Path]:
@@ -289,7 +299,7 @@ def unfinished_reason(path: Path, engine: str, *, since: float = math.inf) -> st
         return ""  # the reader reports it
     if engine in ("sst", "zarr") or not files or (files[0].is_dir() and not is_series(path)):
         return ""  # these mark their own end
-    if not is_closed(files[-1]):
+    if engine != "vtk" and not is_closed(files[-1]):
         return f"{files[-1].name} is not closed"
     times = sorted(max((t for _, t in fingerprint(f)), default=0) / 1e9 for f in files[-4:])
     usual = FIRST_FILE_S if is_series(path) else 0.0

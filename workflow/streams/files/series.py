@@ -7,11 +7,19 @@ with exactly one series in it.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
+from workflow.streams.files.libraries import (
+    CONTROL_FILE,
+    LIBRARY_ENGINES,
+    VTK_INDEXES,
+    VTK_WHOLES,
+    library_engine,
+)
 from workflow.streams.files.names import (
     family_glob,
     glob_files,
@@ -57,14 +65,24 @@ def resolve_source(path: Path, engine: str | None = None) -> Path:
         found = sorted({path.with_name(path.name + file.suffix) for file in files})
         found = [candidate for candidate in found if not _is_bare_arrays(candidate)] or found
     else:
-        found = _series_in(path, engine, SEARCH_DEPTH) or _series_by_content(path, engine)
-        found = _as_globs(found)
+        found = find_series(path, engine, SEARCH_DEPTH)
     if len(found) > 1:
         names = ", ".join(str(candidate.relative_to(path.parent)) for candidate in found[:8])
         raise ConfigError(
             f"{path} is ambiguous: it matches {len(found)} series ({names}). Give the path of one."
         )
     return found[0] if found else path
+
+
+def find_series(folder: Path, engine: str | None, depth: int) -> list[Path]:
+    """Return the series in a folder, or `depth` levels below. Our own formats take precedence."""
+    own: list[Path] = []
+    if engine not in LIBRARY_ENGINES:
+        own = _as_globs(_series_in(folder, engine, depth) or _series_by_content(folder, engine))
+    has_output = any(path.suffix != ".json" or _is_openpmd_json(path) for path in own)
+    if has_output or engine not in (None, *LIBRARY_ENGINES):
+        return own
+    return _series_for_libraries(folder, engine, depth) or own
 
 
 def is_series(path: Path) -> bool:
@@ -112,7 +130,7 @@ def series_exists(path: Path, engine: str = "bp5") -> bool:
     """Return whether the file, or at least one file of the series, exists."""
     if not PATTERN.search(path.name):
         return path.exists() or (is_glob(path) and bool(_glob_outputs(path)))
-    return bool(_matches(path, f"(?:{ENDINGS[engine]})?"))
+    return bool(_matches(path, f"(?:{ENDINGS.get(engine, '')})?"))
 
 
 def detect_contact_engine(contact: str) -> str:
@@ -138,8 +156,10 @@ def detect_engine(path: Path, otherwise: str = "bp5") -> str:
     path = resolve_source(path)
     engine = engine_of_content(path) or _engine_of_name(path)
     if engine is None and is_series(path):
-        engine = next(filter(None, map(engine_of_content, _files_of(path))), None)
-    return engine or ("bp5" if path.is_dir() else otherwise)
+        files = _files_of(path)
+        engine = next(filter(None, map(engine_of_content, files)), None)
+        engine = engine or next(filter(None, map(library_engine, files[:3])), None)
+    return engine or library_engine(path) or ("bp5" if path.is_dir() else otherwise)
 
 
 def similar_files(pattern: Path, files: Sequence[Path]) -> list[Path]:
@@ -162,7 +182,8 @@ def _glob_outputs(pattern: Path) -> list[Path]:
     files = glob_files(pattern)
     if _engine_of_name(pattern):
         return files
-    return [f for f in files if f.suffix not in (".tmp", ".part") and engine_of_content(f)]
+    files = [file for file in files if file.suffix not in (".tmp", ".part")]
+    return [*filter(engine_of_content, files)] or [*filter(library_engine, files)]
 
 
 def _as_globs(found: list[Path]) -> list[Path]:
@@ -254,7 +275,7 @@ def _matches(pattern: Path, ending: str = "") -> dict[Path, int]:
 
 
 def _candidates(files: Iterable[Path], engine: str | None) -> list[Path]:
-    ending = "|".join(ENDINGS.values()) if engine is None else ENDINGS[engine]
+    ending = "|".join(ENDINGS.values()) if engine is None else ENDINGS.get(engine, "(?!)")
     return [f for f in files if re.fullmatch(ending, f.suffix) and not f.name.startswith(".")]
 
 
@@ -295,6 +316,27 @@ def _series_by_content(folder: Path, engine: str | None) -> list[Path]:
     ]
     series = [files for files in readable if files[1:]] or readable
     return [candidate for files in series for candidate in _patterns(files)]
+
+
+def _series_for_libraries(folder: Path, engine: str | None, depth: int) -> list[Path]:
+    """Return what the `LIBRARY_ENGINES` read. An index or a parallel file stands for its pieces."""
+    if not folder.is_dir() or folder.suffix == ".zarr" or engine_of_content(folder):
+        return []
+    if (folder / CONTROL_FILE).is_file() and engine in (None, "vtk"):
+        return [folder / CONTROL_FILE]
+    entries = [entry for entry in _entries(folder) if not entry.name.startswith(".")]
+    wanted = LIBRARY_ENGINES if engine is None else (engine,)
+    families = [files for files in _families(entries) if library_engine(files[0]) in wanted]
+    files = [file for family in families for file in family]
+    if indexes := [file for file in files if file.suffix in VTK_INDEXES]:
+        return indexes
+    wholes = [file for file in files if file.suffix in VTK_WHOLES]
+    if len(files) == 1 and (library_engine(files[0]) == "torch" or files[0].stem[-1].isalpha()):
+        return files
+    counts = Counter(map(family_glob, wholes or files))
+    if counts or not depth:  # a lone file beside a series is its mesh or its input
+        return [glob for glob, count in counts.items() if count > 1] or [*counts]
+    return [path for entry in entries for path in _series_for_libraries(entry, engine, depth - 1)]
 
 
 def _families(files: Iterable[Path]) -> list[list[Path]]:

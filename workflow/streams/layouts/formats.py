@@ -8,31 +8,41 @@ from itertools import filterfalse, islice
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
+from workflow.streams.files.libraries import LIBRARY_ENGINES, VTK_CONTAINERS, library_engine
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import engine_of_content
+from workflow.streams.layouts.npy_store import NpyStore, TensorStore
+from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import FileStore
 from workflow.utils.install import install_command
 
 MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")
+NEVER_OPENPMD = ("netcdf", "npy", *LIBRARY_ENGINES)
+VTK_VALUES = ("point_data/", "cell_data/")  # see `workflow.streams.vtk.store`
+EXTRAS = {"cfgrib": "grib", "pyvista": "vtk"}  # by package; otherwise "arrays"
 
 
 def open_store(path: Path, *, growing: bool = False) -> FileStore:
-    """Open an HDF5, NetCDF, Zarr or .npy file, which may be `growing` while it is read.
+    """Open a file of arrays, which may be `growing` while it is read.
 
     Raises:
         ConfigError: The library for its format is not installed.
         DataError: It cannot be read.
     """
-    engine = engine_of_content(path) or ("npy" if path.suffix == ".npy" else "hdf5")
+    engine = engine_of_content(path) or ("npy" if path.suffix == ".npy" else library_engine(path))
     try:
+        if engine == "xarray":
+            from workflow.streams.layouts.xarray_store import XarrayStore
+
+            return XarrayStore(path)
+        if engine == "torch":
+            return TensorStore(path)
         if engine == "zarr":
             from workflow.streams.layouts.zarr_store import ZarrStore
 
             return ZarrStore(path)
         if engine == "npy":
-            from workflow.streams.layouts.npy_store import NpyStore
-
             return NpyStore(path)
         if engine == "netcdf":
             from workflow.streams.layouts.netcdf_store import NetcdfStore
@@ -42,11 +52,21 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
 
         return Hdf5Store(path, growing=growing)
     except ImportError as e:
-        raise ConfigError(
-            f"{path} requires the package {e.name}. Run: {install_command('arrays')}"
-        ) from e
+        raise missing_package(path, e.name or "") from e
     except Exception as e:  # the libraries map damage to many exception types
         raise DataError(f"{path} cannot be read: {e}. Check that it is complete.") from e
+
+
+def missing_package(path: Path, package: str) -> ConfigError:
+    """Return the error for a format whose library is not installed."""
+    command = install_command(EXTRAS.get(package, "arrays"))
+    return ConfigError(f"{path} requires the package {package}. Run: {command}")
+
+
+def needs_vtk(path: Path, engine: str, layout: SourceLayout) -> bool:
+    """Return whether VTK reads a source. A layout may also name the raw arrays of a container."""
+    names_values = any(spec.array.startswith(VTK_VALUES) for spec in layout.arrays())
+    return engine == "vtk" or (names_values and path.suffix in (*VTK_CONTAINERS, ".hdf"))
 
 
 def is_blank(path: Path) -> bool:
@@ -56,7 +76,7 @@ def is_blank(path: Path) -> bool:
 
 def is_openpmd(path: Path, engine: str) -> bool | None:
     """Return whether files are openPMD or an archive; None if they are absent or unreadable."""
-    if engine in ("netcdf", "npy", "json"):
+    if engine in (*NEVER_OPENPMD, "json"):
         return engine == "json"
     answers = set()
     files = filterfalse(is_blank, existing_files(path, engine))

@@ -33,6 +33,8 @@ def open_hdf5(path: Path) -> Any:
     try:
         return h5py.File(path, "r", locking=False)
     except OSError as e:
+        if "locking" in str(e) and "match" in str(e):  # this process has it open, with a lock
+            return h5py.File(path, "r")
         if "already open for write" not in str(e):
             raise
         return h5py.File(path, "r", locking=False, swmr=True)

@@ -1,27 +1,27 @@
-"""NumPy's .npy files."""
+"""NumPy's .npy files, and the tensors in PyTorch's .pt files."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from workflow import plugins
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore
 from workflow.types import Array
 
 ONLY_ARRAY = "data"  # the name of an array that is a whole file
+READ_TENSORS = "learners.data.tensor_files:read_tensors"  # loads PyTorch
 
 
-class NpyStore(FileStore):
-    """The array "data", or one array per member of a structured type."""
+class MappedStore(FileStore):
+    """Arrays without attributes, which are mapped into memory."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, arrays: Mapping[str, Array]) -> None:
         super().__init__()
-        mapped = np.load(path, mmap_mode="r", allow_pickle=False)
-        self._arrays = {key: mapped[key] for key in mapped.dtype.names or ()}
-        self._arrays = self._arrays or {ONLY_ARRAY: mapped}
+        self._arrays = arrays
 
     def names(self) -> Collection[str]:
         return list(self._arrays)
@@ -40,3 +40,20 @@ class NpyStore(FileStore):
 
     def close(self) -> None:
         self._arrays = {}
+
+
+class NpyStore(MappedStore):
+    """The array "data", or one array per member of a structured type."""
+
+    def __init__(self, path: Path) -> None:
+        mapped = np.load(path, mmap_mode="r", allow_pickle=False)
+        members = {key: mapped[key] for key in mapped.dtype.names or ()}
+        super().__init__(members or {ONLY_ARRAY: mapped})
+
+
+class TensorStore(MappedStore):
+    """The tensor "data", or those of nested dicts and lists, such as "train/0/u"."""
+
+    def __init__(self, path: Path) -> None:
+        tensors = plugins.load(READ_TENSORS, "source")(path)
+        super().__init__({name or ONLY_ARRAY: array for name, array in tensors.items()})

@@ -23,7 +23,7 @@ from workflow.streams.layouts.dimensions import (
 )
 from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import ArrayInfo, HasTexts, Store, whole
-from workflow.streams.layouts.times import reference_s, unit_s
+from workflow.streams.layouts.times import in_seconds, reference_s
 from workflow.streams.layouts.view import ArrayView
 from workflow.transform_abilities import supports
 from workflow.types import Array, Dimension
@@ -67,7 +67,6 @@ class Outputs:
         self.attributes_of = lru_cache(maxsize=256)(store.attributes_of)
         self.decoder_of = lru_cache(maxsize=64)(lambda n: coordinate_decoder(self.attributes_of(n)))
         self.small = lru_cache(maxsize=64)(lambda name: _small(store, name))
-        self.unit_of = lru_cache(maxsize=64)(lambda name: unit_s(self.attributes_of(name)))
         self.reference_of = lru_cache(maxsize=64)(lambda n: reference_s(self.attributes_of(n)))
         self.has_time = layout.has_axis("time")
         self._trajectories: int | None = None  # the length of that axis, known after `segments`
@@ -243,8 +242,8 @@ class Output:
         if value is None:
             return _number(self.names["time"]) if "time" in self.names else None
         name = expand(self.layout.time or "", self.names)
-        time_s = float(self.outputs.decoder_of(name)(np.asarray(value)).real)
-        time_s *= self.outputs.unit_of(name)
+        time = float(self.outputs.decoder_of(name)(np.asarray(value)).real)
+        time_s = in_seconds(time, self.outputs.attributes_of(name))
         if not math.isfinite(time_s):
             raise DataError(f"source.layout.time: '{self.layout.time}' is {time_s}.")
         return time_s

@@ -13,6 +13,7 @@ from workflow.streams.layouts.points import EdgeCache
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import KeptArray, LastingStore, Store
+from workflow.streams.layouts.times import is_date
 from workflow.streams.openpmd.step import StreamWarnings
 
 
@@ -107,8 +108,9 @@ class OutputSequence:
             return
         for spec in (*self.layout.arrays(), *self.layout.parameters.values()):
             name = expand(spec.array, segment.names)
-            unit = unit_label(self.outputs.attributes_of(name))
-            if not unit or " since " in unit:  # files may count from different dates
+            attributes = self.outputs.attributes_of(name)
+            unit = unit_label(attributes)
+            if not unit or is_date(attributes):  # files may count from different dates
                 continue
             first = self._units.setdefault(spec.array, unit)
             if not same_unit(unit, first):

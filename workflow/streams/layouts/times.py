@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 import warnings
 from collections.abc import Mapping
@@ -20,12 +21,29 @@ log = logging.getLogger(__name__)
 DAY_S = 86400.0
 YEARS = {"year": 1.0, "yr": 1.0, "month": 1 / 12}
 MEAN_YEAR_DAYS = 365.242198781  # as the CF conventions define it for calendars with leap years
-SINCE = re.compile(r"\s+since\s+", re.I)
+SINCE = re.compile(r"\s+(?:since|after|from|ref)\s+|\s*@\s*", re.I)
+ABSOLUTE = "day as %Y%m%d.%f"  # of CDO: the digits of the date, and the fraction of the day
+
+
+def is_date(attributes: Mapping[str, Any]) -> bool:
+    """Return whether the unit of an array says that it holds dates."""
+    unit = unit_label(attributes)
+    has_date = re.search(rf"(?:{SINCE.pattern})-?\d+-\d", unit, re.I)
+    return unit == ABSOLUTE or " since " in unit or bool(has_date)
+
+
+def in_seconds(value: float, attributes: Mapping[str, Any]) -> float:
+    """Return a time as the seconds since `reference_s`."""
+    if unit_label(attributes) != ABSOLUTE or not math.isfinite(value):
+        return value * unit_s(attributes)
+    digits, fraction = divmod(value, 1)
+    date = f"{int(digits) // 10000}-{int(digits) // 100 % 100}-{int(digits) % 100}"
+    return _date_s(date, _calendar(attributes)) + round(fraction * DAY_S, 2)
 
 
 def unit_s(attributes: Mapping[str, Any]) -> float:
     """Return the seconds in the unit of an array with these attributes; 1 if it has none."""
-    unit = SINCE.split(unit_label(attributes))[0]
+    unit = SINCE.split(unit_label(attributes).replace(ABSOLUTE, "day"))[0]
     return 1.0 if unit in ("", "1") else _unit_s(unit, _calendar(attributes))
 
 

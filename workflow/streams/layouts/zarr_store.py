@@ -83,19 +83,23 @@ class ZarrStore(FileStore):
         if node.ndim < 2:
             return values
         chunks, fill = node.shards or node.chunks, node.fill_value or 0
-        for corner, _ in uniform_chunks(values, where, chunks, fill):
+        if np.any(self.attributes_of(name).get("_FillValue") == fill):
+            return values  # the decoder marks them as invalid
+        absent = np.zeros(values.shape, bool)
+        for corner, cells in uniform_chunks(values, where, chunks, fill):
             index = tuple(at // n for at, n in zip(corner, chunks, strict=True))
-            if (self._path / node.path / node.metadata.encode_chunk_key(index)).exists():
-                continue
-            if not np.any(self.attributes_of(name).get("_FillValue") == fill):
-                warn_once(
-                    str(self._path),
-                    f"chunks of '{name}' are absent, and are read as {fill}, since Zarr omits "
-                    "chunks that hold only this value. If they were never written, set "
-                    f"fill_value: {fill} for the array in source.layout",
-                )
-            break
-        return values
+            file = self._path / node.path / node.metadata.encode_chunk_key(index)
+            absent[cells] = not file.exists()
+        if not absent.any():
+            return values
+        warn_once(
+            str(self._path),
+            f"chunks of '{name}' are absent, so their cells are invalid. Zarr also omits chunks "
+            f"that hold only {fill}; to keep those, write with write_empty_chunks",
+        )
+        if "_Unsigned" in self.attributes_of(name):
+            raise ValueError("a part of it was never written, and it has no fill value")
+        return np.where(absent, np.nan, values)
 
     def close(self) -> None:
         self._nodes = {}

@@ -43,7 +43,7 @@ class Contents:
     ) -> None:
         self.step, self.base, self.iteration = step, base, iteration
         self._warnings, self._fresh = notices, fresh
-        self.meshes_path = path_of(step.attribute("/meshesPath"), "meshes/")
+        self.meshes_path = _meshes_path(step, base)
         self.particles_path = path_of(step.attribute("/particlesPath"), "particles/")
         self.records: dict[str, list[str]] = {}
         self.meshes: set[str] = set()
@@ -309,3 +309,12 @@ class Contents:
         return self.step.fetch(
             [(v, ((0,) * len(s), s)) for v, s in zip(variables, shapes, strict=True)]
         )
+
+
+def _meshes_path(step: StreamStep, base: str) -> str:
+    """Return the group of the meshes. Smilei has none, and says so with "." or an empty text."""
+    stated = step.attribute("/meshesPath")
+    if not isinstance(stated, str) or stated.strip("/."):
+        return path_of(stated, "meshes/")
+    is_grouped = any(name.startswith(f"{base}meshes/") for name in step.variables())
+    return "meshes/" if is_grouped else ""

@@ -230,6 +230,8 @@ def _lattice_of(contents: Contents, component: str) -> Lattice | None:
             return None
         modes, shape = shape[:1], shape[1:]
         labels, spacing, offset = labels[-2:], spacing[-2:], offset[-2:]
+    if not spacing[len(shape) :].any():  # Smilei pads it with zeros
+        spacing = spacing[: len(shape)]
     if len(spacing) != len(shape) and (len(spacing) > 1 or len(labels) != len(shape)):
         return None
     names = labels if modes else _labels(contents, path, len(shape))

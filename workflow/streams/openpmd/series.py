@@ -92,7 +92,7 @@ def _of_root(contents: Contents) -> dict[str, Any]:
 def _renamed(name: str, contents: Contents) -> str:
     """Map an attribute name to Billow's mesh and particle paths."""
     for path, ours in ((contents.meshes_path, MESHES), (contents.particles_path, PARTICLES)):
-        if name.startswith(path):
+        if name.startswith(path) and (path or name.partition("/")[0] in contents.meshes):
             return ours + name[len(path) :]
     return name
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.libraries import LIBRARY_ENGINES
 from workflow.streams.files.series import PATTERN, resolve_source
 from workflow.streams.sst.contact import Contact, resolve_stream
 from workflow.utils.commands import billow_command
@@ -26,6 +27,7 @@ READERS = {
     "json": "json",
     "netcdf": "netcdf",
     "npy": "npy",
+    **{engine: engine for engine in LIBRARY_ENGINES},
 }
 
 
@@ -51,7 +53,8 @@ def open_reader(
     again.
 
     Args:
-        engine: "sst", "bp5", "bp4", "zarr", "hdf5", "json", "netcdf" or "npy".
+        engine: "sst", "bp5", "bp4", "zarr", "hdf5", "json", "netcdf", "npy", "vtk", "xarray" or
+            "torch".
         path: The stream or recording. All files but archives also accept a pattern such as
             "simData_%06T.bp5", a `.pmd` file, or a folder that contains one series.
         name: Value of `Frame.stream` in the frames that are read.
@@ -98,9 +101,12 @@ def open_reader(
         )
     assert deadline_s is not None, "deadline_s=None requires engine sst and apart=True"
     if layout is not None and _is_array_file(Path(path), kind):
+        from workflow.streams.layouts.formats import needs_vtk
         from workflow.streams.readers.arrays import ArrayFileReader
+        from workflow.streams.readers.vtk import VtkReader
 
-        return ArrayFileReader(
+        reader = VtkReader if needs_vtk(Path(path), kind, layout) else ArrayFileReader
+        return reader(
             kind,
             Path(path),
             layout,
@@ -110,7 +116,7 @@ def open_reader(
             silence_s=silence_s,
             idle_s=idle_s,
         )
-    if kind in ("netcdf", "npy"):
+    if kind in ("netcdf", "npy", *LIBRARY_ENGINES):
         raise ConfigError(needs_layout(path))
     if kind == "zarr":
         from workflow.streams.readers.archive import ArchiveReader

@@ -145,7 +145,7 @@ def _open(path: Path | str, engine: str, layout: SourceLayout | None) -> StepRea
     engine = "bp5" if engine == "bp" else engine
     if engine == "sst" or engine not in READERS:
         raise ConfigError(
-            f"describe: engine must be bp5, zarr, hdf5, json, netcdf or npy, got '{engine}'. A "
+            f"describe: engine must be one of {', '.join([*READERS][1:])}, got '{engine}'. A "
             "live stream cannot be described before it runs."
         )
     reader = open_reader(

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from workflow.streams.openpmd.schema import AXES
-from workflow.suggestion.layouts.clock import is_time
+from workflow.suggestion.layouts.clock import is_lead_time, is_time
 from workflow.suggestion.layouts.listing import Entry, base_name
 from workflow.suggestion.layouts.names import DIMENSIONS, STEP, VERTICAL
 from workflow.types import Array
@@ -30,6 +30,7 @@ def role_of_name(name: str) -> str:
 def named_roles(entry: Entry, arrays: Mapping[str, Entry]) -> list[str]:
     """Return the role of each axis according to the file's metadata; "" where it does not say."""
     roles = [""] * len(entry.shape)
+    is_forecast = any(is_lead_time(arrays[name]) for name in entry.info.scales if name in arrays)
     for i, dimension in enumerate(entry.info.dimensions):
         name = entry.info.scales[i] if entry.info.scales else ""
         if scale := arrays.get(name):
@@ -37,7 +38,8 @@ def named_roles(entry: Entry, arrays: Mapping[str, Entry]) -> list[str]:
             axis = str(attributes.get("axis", attributes.get("cartesian_axis"))).lower()
             axis = "z" if "positive" in attributes else axis
             roles[i] = axis if axis in AXES else CF_UNITS.get(str(attributes.get("units")), "")
-            roles[i] = roles[i] or ("time" if is_time(name, scale) else "")
+            if not roles[i] and is_time(name, scale):  # each start of a forecast has its own future
+                roles[i] = "trajectory" if is_forecast and not is_lead_time(scale) else "time"
         roles[i] = roles[i] or role_of_name(dimension)
         if not roles[i] and scale and scale.info.dtype.kind == "f":
             roles[i] = SPACE

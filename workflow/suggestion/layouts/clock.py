@@ -9,7 +9,7 @@ import numpy as np
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layouts.fields import uniform_spacing
-from workflow.streams.layouts.times import reference_s, unit_s
+from workflow.streams.layouts.times import is_date, reference_s, unit_s
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import (
@@ -32,10 +32,15 @@ def is_time(name: str, entry: Entry) -> bool:
     """Return whether the name or the CF attributes of an array say that it holds times."""
     attributes = entry.attributes
     by_cf = str(attributes.get("axis")) == "T" or str(attributes.get("standard_name")) == "time"
-    if by_cf or " since " in str(attributes.get("units")):
+    if by_cf or is_date(attributes) or is_lead_time(entry):
         return True
     key = base_name(name)
     return _names_time(key, entry.values) or (key == "T" and entry.info.dimensions == (key,))
+
+
+def is_lead_time(entry: Entry) -> bool:
+    """Return whether an array holds the steps of a forecast that has several."""
+    return str(entry.attributes.get("standard_name")) == "forecast_period" and entry.size > 1
 
 
 def _names_time(key: str, values: Array) -> bool:
@@ -60,13 +65,12 @@ def time_vectors(survey: Survey) -> dict[str, str]:
         elsewhere = name.rpartition("/")[0] != folder
         is_scale = name in largest.info.scales
         is_own = is_scale or name in survey.named_by(main, "coordinates")
-        is_date = " since " in str(arrays[name].attributes.get("units"))
         is_start = "reference" in str(arrays[name].attributes.get("standard_name"))
         return (
             not fits,
             not is_own,
             is_start,
-            not is_date,
+            not is_date(arrays[name].attributes),
             not is_scale,
             elsewhere,
             -size,
@@ -144,7 +148,7 @@ def time_scalars(survey: Survey) -> dict[str, str]:
 
 
 def _is_date(survey: Survey, name: str) -> bool:
-    return " since " in str(survey.attributes.get(f"{name}/units"))
+    return is_date({"units": survey.attributes.get(f"{name}/units")})
 
 
 def _scalars(survey: Survey, name: str) -> list[float]:
@@ -198,6 +202,12 @@ def records_step_size(survey: Survey, draft: Draft) -> bool:
     return any(entry is not steps and entry.shape == steps.shape for entry in sizes)
 
 
+def is_track(name: str, entry: Entry) -> bool:
+    """Return whether an array has the name and the shape of positions (times, points, axes)."""
+    has_shape = len(entry.shape) == 3 and entry.shape[2] in (2, 3) and not entry.info.dimensions
+    return has_shape and base_name(name).lower() in ("pos", "position", "positions")
+
+
 def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
     """Return the placeholder for numbered groups or arrays. Raise ConfigError if it is unclear."""
     templates = [name for name in survey.arrays if NUMBER in name]
@@ -213,6 +223,8 @@ def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
     if vector and NUMBER not in vector and survey.arrays[vector].size == len(survey.numbers):
         return timed
     if OF_TRAJECTORIES.search(head) or (vector and survey.arrays[vector].size in largest.shape):
+        return "trajectory"
+    if is_track(main, largest) and not OF_OUTPUTS.search(head):
         return "trajectory"
     numbers = [int(number) for number in survey.numbers]
     if OF_OUTPUTS.search(head) or survey.series or min(np.diff(numbers)) > 1:

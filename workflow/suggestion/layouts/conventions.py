@@ -81,7 +81,7 @@ def _xdmf(survey: Survey) -> Draft | None:
     arrays, xml = survey.arrays, ""
     geometry = next((n for n in arrays if re.fullmatch("Mesh/[^/]+(/mesh)?/geometry", n)), "")
     cells = geometry.removesuffix("geometry") + "topology"
-    if cells not in arrays:
+    if not geometry or cells not in arrays:
         return None
     nodes, dimensions = arrays[geometry].shape
     with suppress(OSError, UnicodeError):

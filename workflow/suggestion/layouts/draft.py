@@ -20,12 +20,14 @@ class Draft:
     Attributes:
         notes: Assumptions that the user should check.
         reasons: Why arrays were left out, where there is more to say than that they were.
+        prescribed: For `transforms.graph:Graph`.
     """
 
     keys: dict[str, Any] = field(default_factory=dict)
     placeholder: str = "step"
     notes: list[str] = field(default_factory=list)
     reasons: dict[str, str] = field(default_factory=dict)
+    prescribed: dict[str, list[str]] = field(default_factory=dict)
 
     def section(self, *path: str) -> dict[str, Any]:
         """Return a nested mapping of `keys`, creating it if needed."""

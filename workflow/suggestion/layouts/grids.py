@@ -21,7 +21,7 @@ from workflow.suggestion.layouts.axes import (
 from workflow.suggestion.layouts.clock import is_time
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
-from workflow.suggestion.layouts.names import BOOKKEEPING, STEP
+from workflow.suggestion.layouts.names import BOOKKEEPING, INPUTS, STEP
 
 MIN_CELLS = 8  # of an unnamed vector that is taken for a grid
 
@@ -101,6 +101,7 @@ def add_fields(
             integer = entry.info.dtype.kind in "biu" and "scale_factor" not in entry.attributes
             lasting = "time" in axes and "time" not in found[0]
             lasting |= NUMBER in main and NUMBER not in name and "time" not in found[0]
+            lasting |= _is_input(survey, name) and "trajectory" in axes and "time" not in axes
             declare(draft.section("fields"), name, found[0], static=lasting or (integer and floats))
     for axis, name in coordinates.items():
         values = survey.arrays[name].decoded
@@ -110,6 +111,12 @@ def add_fields(
             own = [axis if n > 1 else "component" for n in survey.arrays[name].shape]
             declare(draft.section("fields"), name, own, static=True)
             draft.notes.append(f"{name} is not evenly spaced, so the model gets it as a field")
+
+
+def _is_input(survey: Survey, name: str) -> bool:
+    """Return whether an array of a single file is named like the input of a steady problem."""
+    is_single = not (survey.series or survey.steps or survey.numbers)
+    return is_single and bool(INPUTS.fullmatch(base_name(name)))
 
 
 def _has_other_times(survey: Survey, entry: Entry, main: Entry) -> bool:
@@ -159,6 +166,10 @@ def choose_axes(
     options = readings(entry, survey.arrays, times=times, needs_time=needs_time)
     if len(options) > 1:  # another array may show where the grid ends
         options = [axes for axes in options if _has_sibling(survey, entry, axes)] or options
+    alike = [name for name, other in survey.arrays.items() if other.shape == entry.shape]
+    if times is None and alike[1:] and any(_is_input(survey, name) for name in alike):
+        steady = [["trajectory", *axes[1:]] for axes in options if axes[0] == "time"]
+        options = steady + options if len(options) > 1 else options
     if len(options) == 1 and _may_be_table(entry, options[0], survey):
         options.append(["point" if axis in AXES else axis for axis in options[0]])
     if entry.info.local or not options or (entry.size < MIN_CELLS and not entry.info.dimensions):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from pydantic import ValidationError
 
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.streams.files.foreign import RECIPE
 from workflow.streams.files.names import glob_files, is_glob
 from workflow.streams.files.series import PATTERN
@@ -24,8 +25,9 @@ from workflow.suggestion.layouts.conventions import CONVENTIONS
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.levels import separate_levels
 from workflow.suggestion.layouts.listing import NUMBER, Survey, take_survey
-from workflow.suggestion.layouts.meshes import refuse_other_mesh
+from workflow.suggestion.layouts.meshes import refuse_other_mesh, refuse_xdmf_mesh
 from workflow.suggestion.layouts.names import PARTS
+from workflow.suggestion.layouts.vtk import prefers_vtk, vtk_draft
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +37,7 @@ class InferredLayout:
     Attributes:
         time_resolution_s: The precision of the stored times, or 0.
         adaptive: The solver records the size of its steps, as those do that adapt it.
+        prescribed: For `transforms.graph:Graph`.
     """
 
     layout: SourceLayout
@@ -43,6 +46,7 @@ class InferredLayout:
     changes: Changes
     time_resolution_s: float = 0.0
     adaptive: bool = False
+    prescribed: dict[str, list[str]] = field(default_factory=dict)
 
 
 def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> InferredLayout:
@@ -55,13 +59,21 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
         ConfigError: The data allows several readings, or none.
         DataError: It cannot be read.
     """
+    if prefers_vtk(path, engine):
+        if axes is not None:
+            raise ConfigError(f"{path} describes its own mesh. Remove --axes.")
+        try:
+            return _completed(path, engine, *vtk_draft(path, engine))
+        except DataError:
+            if engine != "netcdf":  # VTK is stricter about Exodus than the convention below
+                raise
     survey = take_survey(path, engine)
     known = (draft for convention in CONVENTIONS if axes is None and (draft := convention(survey)))
     if (draft := next(known, None)) is None:
         draft = _by_names_and_shapes(survey, axes)
     elif not draft.keys.keys() & {"step", "time", "step_interval", "time_interval"}:
         draft.keys = clock.time_scalars(survey) | draft.keys
-    layout = _validated(draft, survey)
+    layout = _validated(draft, path)
     if survey.series and layout.has_axis("time") and "files" not in draft.keys:
         _decide_files(survey, draft, layout)
     if not layout.points and not draft.keys.get("parameters"):
@@ -74,21 +86,32 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
         draft.notes.append(
             "the data has no time, so the files are read in the order of their names"
         )
-    changes = find_changes(path, engine, _validated(draft, survey))
+    shapes = {name: entry.shape for name, entry in survey.arrays.items()}
+    return replace(
+        _completed(path, engine, draft, shapes),
+        time_resolution_s=clock.resolution_s(survey, draft.keys.get("time", "")),
+        adaptive=clock.records_step_size(survey, draft),
+    )
+
+
+def _completed(
+    path: Path, engine: str, draft: Draft, shapes: Mapping[str, tuple[int, ...]]
+) -> InferredLayout:
+    """Read the source to find its static records, and list the unused arrays among `shapes`."""
+    changes = find_changes(path, engine, _validated(draft, path))
     _mark_static(draft, changes)
     used = set(_texts(draft.keys))
     left_out = {
-        name.replace(NUMBER, "N"): f"{entry.shape}, {draft.reasons.get(name, 'not needed')}"
-        for name, entry in survey.arrays.items()
+        name.replace(NUMBER, "N"): f"{shape}, {draft.reasons.get(name, 'not needed')}"
+        for name, shape in shapes.items()
         if name not in used
     }
     return InferredLayout(
-        layout=_validated(draft, survey),
+        layout=_validated(draft, path),
         notes=draft.notes,
         left_out=left_out,
         changes=changes,
-        time_resolution_s=clock.resolution_s(survey, draft.keys.get("time", "")),
-        adaptive=clock.records_step_size(survey, draft),
+        prescribed=draft.prescribed,
     )
 
 
@@ -128,6 +151,7 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
     if "point" in chosen:
         tables.add_table(survey, draft, main, chosen)
     else:
+        refuse_xdmf_mesh(survey)
         grids.add_fields(survey, draft, arrays, main, chosen)
         if axes is None:
             separate_levels(survey, draft)
@@ -137,7 +161,8 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
         if entry.shape == rows and clock.is_time(name, entry):
             draft.keys.setdefault("time", name)
     per_group = all(survey.arrays[name].size == len(survey.numbers) for name in vectors.values())
-    if not _validated(draft, survey).has_axis("time") and not (numbered and vectors and per_group):
+    has_time = _validated(draft, survey.path).has_axis("time")
+    if not has_time and not (numbered and vectors and per_group):
         draft.keys = {k: v for k, v in draft.keys.items() if k not in vectors}
         draft.keys |= clock.time_scalars(survey)
     if survey.path.suffix == ".npy" and ONLY_ARRAY in draft.keys.get("fields", ()):
@@ -209,14 +234,14 @@ def _mark_static(draft: Draft, seen: Changes) -> None:
                 del section[key]
 
 
-def _validated(draft: Draft, survey: Survey) -> SourceLayout:
+def _validated(draft: Draft, path: Path) -> SourceLayout:
     text = json.dumps(draft.keys).replace(NUMBER, f"{{{draft.placeholder}}}")
     try:
         return SourceLayout.model_validate(json.loads(text))
     except ValidationError as e:
         first = e.errors()[0]
         raise ConfigError(
-            f"{survey.path}: no valid layout was found ({'.'.join(map(str, first['loc']))}: "
+            f"{path}: no valid layout was found ({'.'.join(map(str, first['loc']))}: "
             f"{first['msg']}). Check --axes, or write source.layout by hand; see docs/layouts.md."
         ) from e
 

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
 
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
+from workflow.streams.files.names import name_prefix
 from workflow.streams.layouts.edges import POLYGON
 from workflow.streams.openpmd.schema import AXES
 from workflow.suggestion.layouts import clock
 from workflow.suggestion.layouts.axes import named_roles
 from workflow.suggestion.layouts.draft import Draft, declare
-from workflow.suggestion.layouts.listing import Entry, Survey, base_name
+from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import BOOKKEEPING
 
 ELEMENTS = ("volume", "face", "edge")  # of UGRID
@@ -33,6 +37,9 @@ MAX_NODES = 27  # of a cell
 OF_MOLECULES = re.compile("bond|angle|dihedral|improper|neighbo|image", re.I)
 MESH_DIMENSION = re.compile(
     r"(n|num|number_of)?_?(node|cell|elem(ent)?|face)s?|nele|ncol|nod2", re.I
+)
+XDMF_CELLS = re.compile(
+    r"<Topology\b[^>]*?\b(?:Topology)?Type=[\"'](?![23]D|Polyvertex)(\w+)", re.I
 )
 HORIZONTAL = re.compile(r"degrees?_?(north|east)|l(at|ong)itude|projection_[xy]_coordinate")
 
@@ -210,6 +217,7 @@ def refuse_other_mesh(survey: Survey, main: str) -> None:
     roles = named_roles(entry, arrays)
     if {"x", "y"} <= set(roles):
         return
+    refuse_xdmf_mesh(survey)
     free = [i for i, role in enumerate(roles) if role not in ("time", "trajectory", *AXES)]
     for name, other in arrays.items():
         fits = any(_connects(other, entry.shape[i]) for i in free)
@@ -224,6 +232,22 @@ def refuse_other_mesh(survey: Survey, main: str) -> None:
         if by_name or horizontal.count((dimension,)) > 1 or "mesh" in entry.attributes:
             cause = f"{main} has one value per {dimension}, and no array says how these are joined"
             raise unreadable_mesh(survey, cause)
+
+
+def refuse_xdmf_mesh(survey: Survey) -> None:
+    """Raise ConfigError if the file has the nodes and cells of an XDMF mesh."""
+    for name in survey.arrays:
+        if name.endswith("topology") and name.replace("topology", "geometry") in survey.arrays:
+            raise unreadable_mesh(
+                survey, f"{name} lists its cells in a form of XDMF, such as Mixed"
+            )
+    stem = name_prefix(survey.path).partition("%")[0].partition("*")[0]
+    for file in islice(survey.path.parent.glob(f"{glob.escape(stem)}*.x*mf"), 8):
+        with suppress(OSError), file.open("rb") as opened:
+            text = opened.read(2**16).decode(errors="replace")
+            names_it = any(f":/{name.partition(NUMBER)[0]}" in text for name in survey.arrays)
+            if names_it and (shape := XDMF_CELLS.search(text)):
+                raise unreadable_mesh(survey, f"{file.name} gives it cells of the type {shape[1]}")
 
 
 def _is_horizontal(entry: Entry) -> bool:

@@ -40,6 +40,7 @@ BOOKKEEPING = re.compile(
     r"NumberOf.*|.*(wall|cpu)_?time.*|timers?|timings?|(.*_)?seed|(set|write)_number|writes",
     re.I,
 )
+INPUTS = re.compile(r"x|a|inputs?|coeff(icient)?s?", re.I)
 OTHER_POSITION = re.compile(r"(unwrapped|wrapped|scaled)_coordinates", re.I)  # of LAMMPS
 POSITION = re.compile(
     r"pos(itions?)?|coord(inate)?s?|points|xyz|geometry|vertices|nodes|r|x|"

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from workflow.suggestion.layouts.axes import MOST, coordinate_vectors, named_roles
+from workflow.suggestion.layouts.clock import is_track
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.meshes import unreadable_mesh
@@ -44,7 +45,8 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
     }
     for name, entry in sorted(arrays.items(), key=lambda item: rank[item[0]]):
         key, roles = base_name(name), named_roles(entry, arrays)
-        if "time" not in roles and len(roles) > 1 and entry.shape[0] == times:
+        begins_with_time = entry.shape[:1] == (times,) or (times is None and is_track(name, entry))
+        if "time" not in roles and len(roles) > 1 and begins_with_time:
             roles[0] = "time"
         free = [i for i, role in enumerate(roles) if role not in ("time", "trajectory")]
         free.sort(key=lambda i: -entry.shape[i])
@@ -53,8 +55,9 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
         stacked = POSITION.fullmatch(key) and len(free) == 2 and entry.shape[free[1]] in (2, 3)
         if (columns or stacked) and entry.info.dtype.kind == "f":
             count = entry.shape[free[0]]
-            others = [n for n in largest.shape if n not in (count, times)]
-            if largest.shape.count(count) == 1 and max(others, default=0) <= MOST:
+            others = [n for n in largest.shape if n not in (count, times or entry.shape[0])]
+            is_unique = largest.shape.count(count) == 1 or (name == main and is_track(name, entry))
+            if is_unique and max(others, default=0) <= MOST:
                 axes = [r if i not in free else "component" for i, r in enumerate(roles)]
                 axes[free[0]] = "point"
                 return name, axes
