@@ -155,16 +155,20 @@ class Supervised:
             return {}
         return {self._context_parameter: LossContext(arrays, target=self.target, training=training)}
 
-    def message_hops(self) -> int:
+    def message_hops(self, declared: int | None = None) -> int:
         """Return the network's layers; raise ConfigError unless it can train on subgraphs."""
-        if self.network.target is not GraphNetwork:
-            raise ConfigError(
-                "Graph.seeds needs the network learners.graph_network:GraphNetwork. It is unknown "
-                f"which nodes the outputs of '{self.network.use}' depend on."
-            )
         if self.collate or self.needs_context:
             raise ConfigError("Graph.seeds cannot be combined with collate or a loss's context.")
+        if self.network.target is not GraphNetwork:
+            if declared is None:
+                raise ConfigError(
+                    f"Graph.seeds needs Graph.hops for '{self.network.use}': the number of edges "
+                    "over which a node's output depends on other nodes."
+                )
+            return declared
         layers: int = self.network.arguments.get("layers", LAYERS)
+        if declared not in (None, layers):
+            raise ConfigError(f"Graph.hops is {declared}, but the network has {layers}. Remove it.")
         return layers
 
     def build(self) -> nn.Module:
@@ -215,7 +219,7 @@ class Supervised:
             encoded = with_memory(arrays[INPUT], channels=channel_count(network), **sizes)
             arrays = {**arrays, INPUT: encoded}
         inputs = [arrays[name] for name in self.inputs]
-        if not self.collate and EDGE_LENGTH in arrays:
+        if self.network.target is GraphNetwork and not self.collate and EDGE_LENGTH in arrays:
             inputs.append(arrays[EDGE_LENGTH].to(inputs[0].device, non_blocking=True))
         if self.autocast:
             with torch.autocast(inputs[0].device.type, torch.bfloat16):

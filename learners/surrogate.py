@@ -171,6 +171,7 @@ class Surrogate:
         given: Array | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_s: Any = None,
+        mesh: Mapping[str, Array] | None = None,
         seed: int | None = None,
         draws: int | None = None,
     ) -> Array:
@@ -185,6 +186,8 @@ class Surrogate:
                 (samples, steps).
             time_s: If the model takes the time, that of the latest initial frame, or
                 (samples, steps) at the end of each step.
+            mesh: For a model on a graph, "positions" (axes, nodes) and "edges" (2, edges), each
+                with or without a leading axis of samples.
             seed: Makes the draws of a stochastic network repeatable.
             draws: The number of independent rollouts from each state.
 
@@ -205,6 +208,7 @@ class Surrogate:
             given=None if given is None else _filled(given),
             parameters=parameters or {},
             time_s=time_s,
+            mesh=mesh or {},
             channels=model.examples[INPUT].shape[1] if INPUT in model.examples else None,
             memory=memory,
         )

@@ -28,7 +28,7 @@ from workflow.transform_abilities import DeclaresDraws, supports
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
 from workflow.windows.period import ANY_INTERVAL, INTERVAL
-from workflow.windows.steps import INPUT, TARGET, channel_range
+from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET, channel_range
 from workflow.windows.tracks import Output
 
 log = logging.getLogger(__name__)
@@ -208,7 +208,7 @@ class NextStep(_FieldStage):
             has_vector |= isinstance(stage, Parameters) and stage.append_to is None
         for stage in chain:
             per_step = stage is self or (isinstance(stage, Parameters) and stage in later)
-            if not per_step and set(stage.makes()) - set(self.needs()):
+            if not per_step and set(stage.makes()) - {*self.needs(), *MESH}:
                 raise ConfigError(
                     f"With NextStep.unroll, {type(stage).__name__} would give all steps the values "
                     "of the last one. List fields in 'given', and put Parameters after NextStep."
@@ -219,6 +219,8 @@ class NextStep(_FieldStage):
 
     def inspect(self, frame: Frame) -> Frame | Dropped:
         """Mask the invalid cells of the records that a frame has, and summarise them."""
+        if self.unrolls and POSITIONS in frame.arrays:
+            self._require_fixed_mesh(frame)
         found = _inspected(self, frame, _present(frame, self.needs()))
         if isinstance(found, Dropped) or not self.given:
             return found
@@ -267,6 +269,20 @@ class NextStep(_FieldStage):
             start_s=inputs[-1].at.time_s if inputs else np.nan,
         )
         return replace(frame, arrays=arrays, targets=targets, parameters=newest.parameters)
+
+    def _require_fixed_mesh(self, frame: Frame) -> None:
+        """All steps of a sample get the positions of its last one."""
+        checksum = zlib.crc32(np.ascontiguousarray(frame.arrays[POSITIONS]).data)
+        simulation = frame.stream, frame.member.index if frame.member else None
+        if self._meshes.setdefault(simulation, checksum) != checksum:
+            raise ConfigError(
+                f"The mesh has moved by iteration {frame.iteration}, but NextStep's unroll and "
+                "validation_unroll need a fixed one. Remove them."
+            )
+
+    @cached_property
+    def _meshes(self) -> dict[object, int]:
+        return {}
 
 
 def _input_and_target(inputs: Sequence[Output], steps: Sequence[Output]) -> dict[str, Array]:

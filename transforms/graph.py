@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from transforms import meshes
 from transforms.channel_normaliser import ChannelNormaliser
-from transforms.fields import autoregressive_stage
+from transforms.fields import NextStep, autoregressive_stage
+from transforms.invalid_cells import inspect_fields
 from transforms.neighbourhoods import EDGES, POSITIONS, NeighbourhoodSampler
 from transforms.normalise import Float64, Moments
+from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.errors import ConfigError
 from workflow.model_abilities import ModelAttributes
+from workflow.plugins import MAX_REPEATS
 from workflow.protocols import Normaliser, Transform
 from workflow.transform_abilities import PassesMessages, Sampler, supports
 from workflow.types import Array, Frame
+from workflow.windows.steps import PRESCRIBED
 
 MAX_NODES = 2**24  # float32 holds larger integers only approximately
 
@@ -33,21 +37,46 @@ class Graph:
         points: A table of `source.layout.points` that has cells.
         seeds: Train on so many random nodes of each sample and their neighbourhoods, instead of on
             the whole mesh. Later stages then receive both arrays as float32.
+        hops: For `seeds` with your own network: over how many edges its outputs reach.
+        prescribed: Boundary conditions. For a predicted record, the records that are nonzero at the
+            nodes where its values are known. It is invalid at those nodes, and its values there
+            become the array "prescribed", which `NextStep` must list in `given`.
     """
 
     points: str = "mesh"
     seeds: int | None = None
+    hops: int | None = None
+    prescribed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.seeds is not None and self.seeds < 1:
             raise ConfigError(f"Graph.seeds must be at least 1, got {self.seeds}.")
+        if self.hops is not None and not (self.seeds and 1 <= self.hops <= MAX_REPEATS):
+            raise ConfigError(f"Graph.hops needs seeds, and must be 1 to {MAX_REPEATS}.")
+        if not all(self.prescribed.values()):
+            raise ConfigError("Graph.prescribed must list at least one record for each key.")
 
     def needs(self) -> tuple[str, ...]:
         edges = f"{self.points}_edges"
-        return f"{self.points}/position", f"{edges}/source", f"{edges}/target"
+        markers = (marker for own in self.prescribed.values() for marker in own)
+        boundary = dict.fromkeys([*self.prescribed, *markers])
+        return f"{self.points}/position", f"{edges}/source", f"{edges}/target", *boundary
 
     def makes(self) -> Mapping[str, None]:
-        return {POSITIONS: None, EDGES: None}
+        return dict.fromkeys([POSITIONS, EDGES, *[PRESCRIBED] * bool(self.prescribed)])
+
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        known = source.channels(sorted(self.prescribed))
+        own = tuple(Channel(f"{PRESCRIBED} {channel.label}", channel.unit) for channel in known)
+        return {PRESCRIBED: ArrayMeaning(own)} if own else {}
+
+    def check_place(self, chain: Sequence[Transform]) -> None:
+        later = (stage for stage in chain[chain.index(self) :] if isinstance(stage, NextStep))
+        if self.prescribed and not any(PRESCRIBED in stage.given for stage in later):
+            raise ConfigError(
+                f"Graph.prescribed needs a later NextStep with '{PRESCRIBED}' in its `given`. "
+                "Otherwise the model would not get the boundary values."
+            )
 
     def repeated_arrays(self) -> tuple[str, ...]:
         return (POSITIONS, EDGES) if self.seeds else ()
@@ -73,7 +102,7 @@ class Graph:
             )
         return NeighbourhoodSampler(
             seeds=self.seeds,
-            hops=model.message_hops(),
+            hops=model.message_hops(self.hops) if self.hops else model.message_hops(),
             values=inputs[0],
             target=target,
             normaliser=normaliser,
@@ -91,14 +120,26 @@ class Graph:
         nodes = frame.particles[self.points]
         if nodes > MAX_NODES:
             raise ConfigError(f"Graph takes at most {MAX_NODES} nodes, got {nodes}.")
-        position, *ends = self.needs()
+        position, *ends = self.needs()[:3]
         records = {POSITIONS: meshes.components(frame, [position]), EDGES: ends}
         dtype = np.float32 if self.seeds else None  # a later conversion would copy the stored mesh
         made = {
             name: np.stack([frame.arrays[path] for path in paths], dtype=dtype)
             for name, paths in records.items()
         }
-        return replace(frame, arrays={**frame.arrays, **made})
+        # Summaries are of the whole records, so that prescribed nodes are not reported as invalid.
+        frame = inspect_fields(frame, meshes.components(frame, [*self.prescribed]))
+        return replace(frame, arrays={**frame.arrays, **made, **self._boundary_values(frame)})
+
+    def _boundary_values(self, frame: Frame) -> dict[str, Array]:
+        """Move the prescribed values out of their records. The records' names give their order."""
+        arrays, channels = {}, []
+        for record, markers in sorted(self.prescribed.items()):
+            is_known = (np.nan_to_num(meshes.stack(frame, markers)) != 0).any(axis=0)
+            channels.append(np.where(is_known, meshes.stack(frame, [record], exact=True), 0))
+            for path in meshes.components(frame, [record]):
+                arrays[path] = np.where(is_known, np.nan, frame.arrays[path])
+        return arrays | ({PRESCRIBED: np.concatenate(channels)} if channels else {})
 
 
 @dataclass(frozen=True, kw_only=True)

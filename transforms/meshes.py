@@ -10,6 +10,7 @@ import numpy as np
 from workflow import scans
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array, Frame
+from workflow.windows.steps import EDGES
 
 SINGLE_RANGE = 1e-30, 1e30  # magnitudes that float32 holds well
 SINGLE_SPREAD = 2.0**-8  # of the magnitude; float32 then resolves the spread to 16 bits
@@ -101,7 +102,8 @@ def _joined(found: Sequence[Part], dtype: type[np.floating]) -> Array:
 
 def _part(frame: Frame, path: str) -> Part:
     array = np.atleast_1d(frame.arrays[path])
-    array = array.reshape(-1, *array.shape[-len(frame.box.extent) :])
+    axes = len(frame.box.extent) or (1 if EDGES in frame.arrays else array.ndim)
+    array = array.reshape(-1, *array.shape[-axes:])
     if array.dtype.kind == "c":
         array = np.concatenate([array.real, array.imag])
     return array, frame.units[path].si if path in frame.units else 1.0

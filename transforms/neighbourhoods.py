@@ -19,9 +19,9 @@ from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.transform_abilities import HasScale
 from workflow.types import Array
+from workflow.windows.steps import EDGES as EDGES
+from workflow.windows.steps import POSITIONS as POSITIONS
 
-POSITIONS = "positions"
-EDGES = "edges"
 KEPT_INDICES = 4  # one for each connectivity
 KEPT_LENGTHS = 2**16  # a moving mesh has one for each sample
 
@@ -68,9 +68,9 @@ class NeighbourhoodSampler:
 
     Args:
         seeds: Seed nodes per sample. On a smaller mesh, all nodes are seeds.
-        hops: Rounds of message passing in the network.
+        hops: Rounds of message passing in the network. Unrolled steps multiply them.
         values: Name of the network's input (channels, nodes).
-        target: Name of the array to predict (channels, nodes).
+        target: Name of the array to predict (channels, nodes), perhaps after an axis of steps.
         normaliser: If given, it scales by channel, and all axes of the positions alike.
     """
 
@@ -100,17 +100,19 @@ class NeighbourhoodSampler:
         """
         size = raw[POSITIONS].shape[-1]
         seeds = min(self._seeds, size)
+        steps = raw[self._target].shape[1] if raw[self._target].ndim > 3 else 1
         graphs = []
         lengths = []
         for positions, edges in zip(raw[POSITIONS], raw[EDGES], strict=True):
             incoming, length = self._mesh(positions, edges)
             chosen = np.sort(rng.choice(size, seeds, replace=False))
-            graphs.append(neighbourhood(incoming, chosen, self._hops))
+            graphs.append(neighbourhood(incoming, chosen, self._hops * steps))
             lengths.append([length])
         nodes, edges = _padded(graphs)
         batch = {EDGES: edges, SEEDS: nodes[:, :seeds].copy()}
         for name in (self._values, self._target, POSITIONS):
-            if raw[name].shape[2:] != (size,):
+            has_steps = steps > 1 and name == self._target
+            if raw[name].shape[2 + has_steps :] != (size,):
                 raise ConfigError(
                     f"Graph.seeds needs '{name}' of shape (channels, {size} nodes), got "
                     f"{raw[name].shape[1:]}."
@@ -149,12 +151,13 @@ def _padded(graphs: list[Subgraph]) -> tuple[Array, Array]:
 
 
 def _at_nodes(array: Array | stored.StoredArray, nodes: Array) -> Array:
-    """Return `array[:, nodes]`, without joining the pieces of a stored array first."""
+    """Return `array[..., nodes]`, without joining the pieces of a stored array first."""
     if not isinstance(array, stored.StoredArray):
-        return array.take(nodes, axis=1)
+        return array.take(nodes, axis=-1)
     values = stored.fetch(array.pieces)
-    parts = (values[piece.id].reshape(-1, array.shape[1]) for piece in array.pieces)
-    return np.concatenate([part.take(nodes, axis=1) for part in parts])
+    parts = (values[piece.id].reshape(-1, array.shape[-1]) for piece in array.pieces)
+    rows = np.concatenate([part.take(nodes, axis=1) for part in parts])
+    return rows.reshape(*array.shape[:-1], len(nodes))
 
 
 def _mean_length(positions: Array, edges: Array) -> float:

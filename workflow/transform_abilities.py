@@ -267,10 +267,11 @@ class TakesOwnOutput(Protocol):
 
 
 class PassesMessages(Protocol):
-    def message_hops(self) -> int:
+    def message_hops(self, declared: int | None = None) -> int:
         """Return over how many edges a model's output depends on its input, or raise ConfigError.
 
-        Such a model accepts the batches of `transforms.neighbourhoods`.
+        Such a model accepts the batches of `transforms.neighbourhoods`. `declared` is the user's
+        number, and is passed only if there is one.
         """
 
 

@@ -8,9 +8,11 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import VALID
-from workflow.context_arrays import MEAN, STD, STEP
+from workflow.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP
 from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET
+from workflow.windows.steps import INPUT, MESH, TARGET
+
+OF_MESH = (*MESH, *(name + VALID for name in MESH), SEEDS, EDGE_LENGTH)
 
 
 class TrainingRollout:
@@ -24,7 +26,9 @@ class TrainingRollout:
 
     def __init__(self, arrays: Mapping[str, Tensor], history: int) -> None:
         inputs = arrays[INPUT]
-        self._constant = {n: a for n, a in arrays.items() if n.startswith((MEAN, STD, STEP))}
+        self._constant = {
+            n: a for n, a in arrays.items() if n in OF_MESH or n.startswith((MEAN, STD, STEP))
+        }
         others = {INPUT, INPUT + VALID, *self._constant}
         self._by_step = {name: array for name, array in arrays.items() if name not in others}
         if arrays[TARGET].ndim <= inputs.ndim:  # a sample of one step has no axis of steps

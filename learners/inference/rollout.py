@@ -14,7 +14,7 @@ from workflow.contract.description import DataContract, Interval
 from workflow.errors import DataError
 from workflow.types import Array
 from workflow.windows.rollout import Rollout
-from workflow.windows.steps import INPUT, TARGET
+from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +35,7 @@ def roll_out(
     given: Array | None,
     parameters: Mapping[str, Any],
     time_s: Any,
+    mesh: Mapping[str, Array] | None = None,
     channels: int | None = None,
     memory: RecurrentMemory | None = None,
 ) -> Array:
@@ -58,11 +59,12 @@ def roll_out(
     if memory:
         _check_state(state, history, len(memory.means))
         state = without_fills(state, contract.fill_values, about)
+    graph = _mesh_arrays(about, mesh or {}, len(state), grid)
     rollout = Rollout(state, history, memory)
     outputs = []
     for step in range(steps):
         appended = [field[:, step] for field in fields]
-        arrays = {}
+        arrays = dict(graph)
         for spec, values in stages:
             if spec["append_to"] is None:
                 arrays[spec["name"]] = values[:, step]
@@ -80,6 +82,23 @@ def roll_out(
         rollout.advance(output)
         outputs.append(output)
     return np.stack(outputs, axis=1)
+
+
+def _mesh_arrays(
+    about: Mapping[str, Any], mesh: Mapping[str, Array], samples: int, grid: tuple[int, ...]
+) -> dict[str, Array]:
+    """Return the positions and edges that the model takes, with an axis of samples."""
+    needed = [name for name in MESH if name in about["arrays"]]
+    if not set(needed) <= mesh.keys() or (mesh and not needed):
+        raise DataError(f"rollout: `mesh` must have the arrays {needed}, got {sorted(mesh)}.")
+    arrays = {name: np.asarray(mesh[name]) for name in needed}
+    for name, array in arrays.items():
+        if array.ndim < 2 or array.shape[:-2] not in ((), (1,), (samples,)):
+            raise DataError(f"rollout: '{name}' cannot have the shape {array.shape}.")
+        fits = array.shape[-1:] == grid if name == POSITIONS else array.max() < grid[-1]
+        if not fits:
+            raise DataError(f"rollout: '{name}' does not fit a state with {grid[-1]} nodes.")
+    return {name: np.broadcast_to(a, (samples, *a.shape[-2:])).copy() for name, a in arrays.items()}
 
 
 def _check_state(state: Array, history: int, channels: int) -> None:

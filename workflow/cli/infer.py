@@ -41,7 +41,13 @@ def add_options(command: argparse.ArgumentParser) -> None:
         metavar="SOURCE",
         help="the input data",
     )
-    add("--out", type=Path, required=True, metavar="STREAM", help="a new .sst stream or .bp5 file")
+    add(
+        "--out",
+        type=Path,
+        required=True,
+        metavar="STREAM",
+        help="a new .sst, .bp5 or .pvd (ParaView)",
+    )
     add("--follow", action="store_true", help="switch to each new checkpoint of the run")
     add("--trust", action="append", metavar="PACKAGE", help="a package that an export may import")
     add("--lossless", action="store_true", help="make a live source wait; never skip or drop")

@@ -18,13 +18,16 @@ from workflow.types import Array
 from workflow.utils.files import check_new_path
 
 ENGINES = {".sst": "SST", ".bp": "BP5", ".bp5": "BP5"}
+PARAVIEW = ".pvd"
 GRACE_S = 5.0  # that a stream's readers get after a stop request, and a file after an error
 
 
 def check_output(path: Path) -> None:
     """Raise ConfigError unless the path names a new stream or file."""
-    if path.suffix not in ENGINES or "%" in path.name:
-        raise ConfigError(f"--out {path}: name one stream (.sst) or one file (.bp5 or .bp).")
+    if path.suffix not in (*ENGINES, PARAVIEW) or "%" in path.name:
+        raise ConfigError(f"--out {path}: name one stream (.sst) or one file (.bp5, .bp or .pvd).")
+    if path.suffix == PARAVIEW:
+        check_new_path(path.with_suffix(""))  # the folder of its datasets
     check_new_path(path)
 
 

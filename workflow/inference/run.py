@@ -16,7 +16,8 @@ from workflow import plugins
 from workflow.errors import CheckpointError, ConfigError
 from workflow.inference import layout
 from workflow.inference.actor import PREDICTOR, BoxResult
-from workflow.inference.output import Output, check_output
+from workflow.inference.output import PARAVIEW, Output, check_output
+from workflow.inference.paraview import ParaViewOutput
 from workflow.inference.pool import ActorPool
 from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
@@ -129,7 +130,7 @@ def infer(
     Args:
         model: A run folder, a checkpoint or an export.
         on: The source, followed by any secondary series.
-        out: A new stream (.sst) or file (.bp5, .bp).
+        out: A new stream (.sst) or file (.bp5, .bp, .pvd).
         settings: The other options.
         screen: Receives progress messages.
 
@@ -176,7 +177,11 @@ def infer(
         stack.callback(queue.close)
         check_output(out)  # again, since the wait for weights may have been long
         stack.callback(_remove_if_empty, out, summary)
-        output = Output(out, layout.attributes(about), settings.readers, lambda: stop.asked)
+        output: Output | ParaViewOutput
+        if out.suffix == PARAVIEW:
+            output = ParaViewOutput(out, chain, about)
+        else:
+            output = Output(out, layout.attributes(about), settings.readers, lambda: stop.asked)
         with suppress(StopWaiting), output, screen:
             while not stop.asked and not queue.over():
                 screen.turn(lambda: "; ".join(summary.text().splitlines()[:2]))
@@ -190,7 +195,10 @@ def infer(
                     pool.process(earlier.frames, None)
                 skip_every = settings.skip_every if work.behind else 0
                 results = pool.process(work.iteration.frames, skip_every)
-                output.put(layout.variables(work, results, step))
+                if isinstance(output, ParaViewOutput):
+                    output.put(work, results)
+                else:
+                    output.put(layout.variables(work, results, step))
                 summary.add(work, results)
     summary.counts.update(pool.counts, missed=sum(report.missed for report in source.reports))
     summary.interrupted = stop.asked

@@ -89,6 +89,35 @@ def test_gradients_equal_those_of_a_loss_that_is_masked_to_the_seeds(options):
     torch.testing.assert_close(*gradients, atol=1e-6, rtol=1e-5)
 
 
+class OwnNetwork(graph_network.GraphNetwork):
+    def forward(self, values, positions, edges):
+        return super().forward(values, positions, edges, torch.ones(len(values), 1))
+
+
+@pytest.mark.parametrize(("hops", "is_exact"), [(2, True), (1, False)])
+def test_unrolled_seeds_of_a_users_network_are_exact_with_its_hops(hops, is_exact):
+    raw = samples()
+    moments = moments_of(raw)
+    raw["target"] = np.stack([raw["target"], raw["target"] + 1], axis=1)
+    received = []
+    model = Supervised(
+        network=Call.of({"use": f"{__name__}:OwnNetwork", "channels": 1, "history": 2}, "network"),
+        inputs=("input", "positions", "edges"),
+        loss=lambda output, target: received.append(output.detach()) or output.sum(),
+        input_frames=2,
+    )
+    torch.manual_seed(0)
+    network = model.build()
+    for parameter in network.parameters():  # large enough for distant nodes to matter
+        torch.nn.init.normal_(parameter, std=0.2)
+    sampler = Graph(seeds=5, hops=hops).batch_sampler(model, NORMALISER)
+    sampled = sampler(raw, moments, np.random.default_rng(1))
+    for batch in (sampled, RawSamples(raw, NORMALISER, moments).gather()):
+        model.losses(network, tensors(model, batch), None)
+    expected = np.take_along_axis(received[3].numpy(), sampled[SEEDS][:, None], axis=2)
+    assert np.allclose(received[1], expected, atol=1e-4) == is_exact
+
+
 def test_a_stored_mesh_that_moves_is_indexed_once_and_measured_for_each_sample(monkeypatch):
     raw = samples()
     raw["edges"][:] = raw["edges"][0]

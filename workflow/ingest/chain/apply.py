@@ -327,7 +327,7 @@ def _to_sample(
             continue
         elif name not in fields:
             reason = f"float32 overflow: '{name}'"  # it was finite before the conversion
-        elif masked and _has_valid_cells(array, len(original.box.extent)):
+        elif masked and _has_valid_cells(array, len(original.box.extent) or 1):  # 1 for a graph
             continue
         else:
             reason = f"non-finite: '{name}' is infinite, or has a channel without valid cells"
