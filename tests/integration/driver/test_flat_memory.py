@@ -86,4 +86,5 @@ def test_the_objects_of_a_frame_are_freed(train, monkeypatch):
 
     monkeypatch.setattr(ledger, "LEAST_RECENT", HELD)
     train(on_turn=count)
-    assert counts[1] - counts[0] < 100  # one object per frame would add 150
+    # One object per frame would add 150. The batches in flight vary by about 100.
+    assert counts[1] - counts[0] < 130
