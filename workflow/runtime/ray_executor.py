@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 import ray.cloudpickle
 import ray.exceptions
+from ray.experimental import get_local_object_locations
 from ray.util.metrics import Counter
 
 from workflow.diagnosis import activity
@@ -97,6 +98,7 @@ REFRESH_S = 1.0  # interval at which the cluster's nodes and resources are queri
 REFUSAL = f"{ConfigError.__module__}.ConfigError: "  # begins the last line of such a traceback
 HELD = "\nIts GPUs: "  # follows the traceback of a failed start
 CLEAN_S = 20.0  # timeout for removing files on other nodes
+SMALL_BYTES = 100 * 1024  # Ray's limit for the objects that it keeps out of the store
 NO_ROOM = (ray.exceptions.OutOfDiskError, ray.exceptions.ObjectStoreFullError)
 
 
@@ -190,7 +192,7 @@ class _Actor:
         flat = [pickle.loads(a.data) if isinstance(a, _Serialised) else a for a in flat]
         for place, payload in zip(places, payloads, strict=False):
             flat[place] = payload
-        arguments = unflatten(flat, spans)
+        arguments = unflatten(_resolved(flat), spans)
         bound = getattr(self.node, method)
         began = time.monotonic()
         until = began + wait_s
@@ -269,11 +271,33 @@ def _serialised_once(argument: Any) -> Any:
     return argument.serialised
 
 
+def _in_store(references: list[Any]) -> set[Any]:
+    """Return the references whose objects are neither small nor pending.
+
+    Only these are safe as top-level arguments. Ray copies a small object into the call, and aborts
+    the caller if it learns of the actor's death at that moment (ray-project/ray#56123 is a partial
+    fix). A nested reference carries a small object with it, so the actor needs no further request.
+    """
+    locations = get_local_object_locations(references) if references else {}
+    return {ref for ref, found in locations.items() if (found["object_size"] or 0) > SMALL_BYTES}
+
+
+def _resolved(flat: list[Any]) -> list[Any]:
+    """Replace the references among an actor's arguments by their objects."""
+    references = [a for a in flat if isinstance(a, ray.ObjectRef)]
+    if not references:
+        return flat
+    objects = iter(ray.get(references))
+    return [next(objects) if isinstance(a, ray.ObjectRef) else a for a in flat]
+
+
 def _invocation(method: str, arguments: Sequence[Any], wait_s: float = 0.0) -> Invocation:
     """Return the arguments of `_Actor.invoke`."""
     flat, spans = flatten([*map(_serialised_once, arguments)])
-    places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
-    given = [flat[i] for i in places]  # Ray resolves only top-level references
+    references = [a for a in flat if isinstance(a, ray.ObjectRef)]
+    in_store = _in_store(references)
+    places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef) and a in in_store]
+    given = [flat[i] for i in places]  # Ray fetches only top-level references in advance
     for i in places:  # sending the rest as one argument takes a third of the time
         flat[i] = None
     return Invocation((method, wait_s, spans, flat, places), given)
