@@ -56,7 +56,8 @@ class Supervised:
     (`NextStep.unroll`), the network is fed its own output, and the loss is the mean over the steps.
 
     Attributes:
-        network: A module class, or a function that returns a module, with its arguments.
+        network: A module class, or a function that returns a module, with its arguments. A
+            module itself is copied, with its weights.
         loss: A function or class, with its arguments; the mean squared error by default. It
             returns a mean over the samples, or named terms that include "total". The parameters of
             a loss module are trained and saved with the network. A third parameter receives a
@@ -69,9 +70,11 @@ class Supervised:
         arrays: The sample arrays that `collate` receives; by default `inputs` and `target`.
         autocast: Run `forward` in this precision. Weights and loss stay float32.
         init_from: File or run folder with the initial weights; see `learners.replica.pretrained`.
+        init_strict: If false, load the weights of `init_from` that match in name and shape, and
+            list the others.
         device: "auto" uses the learner's GPU if it has one.
         keep_statistics: Keep the normalisation and the typical change of `init_from` instead of
-            estimating new ones. By default they are kept if it is a Billow model.
+            estimating new ones. By default they are kept if it is a Billow model, and loaded whole.
         pushforward: Train on a random number of a sample's steps, with the gradient through the
             last of them only (Brandstetter, Worrall and Welling 2022).
         noise: Standard deviation of the noise that is added to the normalised input frames in
@@ -93,6 +96,7 @@ class Supervised:
     target: str = "target"
     autocast: Literal["bfloat16", "bf16"] | None = None
     init_from: str | None = None
+    init_strict: bool = True
     device: Literal["auto", "cpu"] = "auto"
     collate: Call | None = None
     arrays: tuple[str, ...] | None = None
@@ -115,6 +119,8 @@ class Supervised:
             raise ConfigError("pushforward trains on one step, so it takes no segment.")
         if self.keep_statistics and not self.init_from:
             raise ConfigError("keep_statistics requires init_from.")
+        if not (self.init_strict or self.init_from):
+            raise ConfigError("init_strict requires init_from.")
         has_next_step_arrays = INPUT in self.inputs and self.target == TARGET
         if self.input_frames and (self.collate or not has_next_step_arrays):
             raise ConfigError(
@@ -173,7 +179,8 @@ class Supervised:
 
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""
-        network: nn.Module = self.network()
+        is_instance = isinstance(self.network.target, nn.Module)
+        network: nn.Module = self.network.resolve() if is_instance else self.network()
         if not isinstance(network, nn.Module):
             raise ConfigError(
                 f"learners.model.network: '{self.network.use}' must give a torch.nn.Module, got "
@@ -219,7 +226,8 @@ class Supervised:
             encoded = with_memory(arrays[INPUT], channels=channel_count(network), **sizes)
             arrays = {**arrays, INPUT: encoded}
         inputs = [arrays[name] for name in self.inputs]
-        if self.network.target is GraphNetwork and not self.collate and EDGE_LENGTH in arrays:
+        is_graph = GraphNetwork in (self.network.target, type(self.network.target))
+        if is_graph and not self.collate and EDGE_LENGTH in arrays:
             inputs.append(arrays[EDGE_LENGTH].to(inputs[0].device, non_blocking=True))
         if self.autocast:
             with torch.autocast(inputs[0].device.type, torch.bfloat16):
@@ -371,7 +379,9 @@ class Supervised:
 
     @property
     def _has_torch_loss(self) -> bool:
-        return self.loss is None or self.loss.use.startswith("torch.")
+        if self.loss is None or self.loss.use.startswith("torch."):
+            return True
+        return type(self.loss.target).__module__ == nn.modules.loss.__name__
 
     def _needs_equal_shapes(self, output: Tensor, target: Tensor) -> bool:
         """Return whether different shapes would be a mistake.

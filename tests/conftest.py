@@ -30,6 +30,8 @@ os.environ.setdefault("RAY_worker_niceness", "0")
 # Idle OpenMP and OpenBLAS threads spin by default, which takes CPU time from other tests.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+# The Python objects of configs are saved there, and not in the home folder.
+os.environ["XDG_DATA_HOME"] = str(Path(__file__).parents[1] / "build" / "data")
 
 
 def pytest_configure(config: pytest.Config) -> None:

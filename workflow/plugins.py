@@ -11,6 +11,7 @@ import difflib
 import enum
 import importlib.util
 import inspect
+import logging
 import math
 import os
 import re
@@ -28,9 +29,13 @@ from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
+from workflow import saved_objects
 from workflow.compat.keywords import current_keywords
+from workflow.compat.stored_text import StoredText
 from workflow.errors import ConfigError, add_context
 from workflow.habits import form_hint, habit_hint
+
+log = logging.getLogger(__name__)
 
 PLAIN = {  # clearer messages for some of pydantic's error types
     "float_parsing": "must be a plain number, without a unit",
@@ -49,6 +54,7 @@ MAX_PARTICLES = 10**8  # in one sample or generated point cloud
 MAX_SIZE = 2**20  # of an axis: grid cells, frequencies, bins, layer width, samples of a batch
 MAX_REPEATS = 4096  # of processes of one kind, threads, network blocks
 MAX_SECONDS = 10**9
+BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 NUMBER = re.compile(r"[-+]?([0-9][0-9_]*(\.[0-9_]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?\Z")
 
 
@@ -225,16 +231,35 @@ def load(path: str, where: str) -> Any:
     imported, because the folder may come from someone else.
     """
     guard = _guard.get()
-    return guard(path, partial(_import, path, where)) if guard else _import(path, where)
+    import_it = partial(_import, path, where)
+    return guard(with_module_name(path), import_it) if guard else import_it()
+
+
+def with_module_name(path: str) -> str:
+    """Spell "models/mine.py:Name" as "models.mine:Name", if the current folder has that file."""
+    file, _, attribute = path.partition(":")
+    if not (file.endswith(".py") and os.path.isfile(file)):
+        return path
+    parts = Path(os.path.relpath(file)).with_suffix("").parts
+    is_importable = not any("." in part for part in parts)
+    return f"{'.'.join(parts)}:{attribute}" if is_importable else path
 
 
 def _import(path: str, where: str) -> Any:
-    module_name, _, attribute = path.partition(":")
+    if (here := os.getcwd()) not in sys.path:
+        sys.path.append(here)
+    if saved_objects.is_saved(path):
+        return saved_objects.load(path, where)
+    file = path.partition(":")[0]
+    module_name, _, attribute = with_module_name(path).partition(":")
+    if module_name.endswith(".py") and ("/" in file or os.path.isfile(file)):
+        raise ConfigError(
+            f"{where}: {show(file)} is not a module in the current folder or below it. Start "
+            "billow in its folder, or add that to PYTHONPATH and write 'module:Name'."
+        )
     if not module_name or not attribute or len(path) > 255:
         hint = _suggest_builtin(shorten(path)) or form_hint(where)
         raise ConfigError(f"{where}: {show(path)} must have the form 'package.module:Name'.{hint}")
-    if (here := os.getcwd()) not in sys.path:
-        sys.path.append(here)
     _check_location(module_name, where)
     try:
         module = importlib.import_module(module_name)
@@ -250,6 +275,8 @@ def _import(path: str, where: str) -> Any:
         ) from e
     except Exception as e:  # the plug-in's own code can raise anything
         raise ConfigError(f"{where}: importing '{module_name}' failed: {e!r}.") from e
+    if file != module_name and not os.path.samefile(file, getattr(module, "__file__", None) or "/"):
+        raise ConfigError(f"{where}: {file} is hidden by the module '{module_name}'. Rename it.")
     if not hasattr(module, attribute):
         _check_hidden(module_name, where)
         public = [n for n in dir(module) if not n.startswith("_")]
@@ -345,22 +372,31 @@ class Call:
             return value
         if isinstance(value, type) or inspect.isroutine(value):
             return cls(path_of(value), value)
+        if saved_objects.is_module(value):
+            return cls(path_of(type(value)), value)
         given = dict(value) if isinstance(value, Mapping) else {"use": value}
         if not isinstance(use := given.pop("use", None), str):
             raise ConfigError(f"{where}: the key 'use: package.module:Name' is missing.")
         target = load(use, f"{where}.use")
         if not callable(target):
             raise ConfigError(f"{where}: '{use}' is not a class or function.")
+        if given and saved_objects.is_module(target):
+            raise ConfigError(
+                f"{where}: '{use}' is a finished module, so it takes no arguments. Remove "
+                f"{show(list(given))}, or name its class."
+            )
         known = parameters_of(target)
         if known is not None and all(p.kind != p.VAR_KEYWORD for p in known.values()):
             for key in given:
                 if key not in known:
                     hint = _suggest_key(key, known, where)
                     raise ConfigError(f"{where}.{key}: '{use}' has no such argument.{hint}")
-        for key, parameter in (known or {}).items():
-            if key in given:
-                given[key] = _argument(parameter, given[key], f"{where}.{key}")
-        return cls(use, target, {k: _deferred(v, f"{where}.{k}") for k, v in given.items()}, where)
+        arguments = {}
+        for key, item in given.items():
+            parameter = (known or {}).get(key, _UNDECLARED)
+            typed = _argument(parameter, item, f"{where}.{key}")
+            arguments[key] = _deferred(typed, f"{where}.{key}")
+        return cls(with_module_name(use), target, arguments, where)
 
     def __call__(self, *first: Any, **overrides: Any) -> Any:
         try:
@@ -380,7 +416,9 @@ class Call:
             add_context(error, f"Check the arguments of '{self.use}': {', '.join(given)}.")
 
     def resolve(self) -> Any:
-        """Return an instance of a class, or a function with its arguments bound."""
+        """Return an instance of a class, a copy of a module, or a function with its arguments."""
+        if saved_objects.is_module(self.target):
+            return saved_objects.copy_module(self.target)
         return self() if isinstance(self.target, type) else self._bound()
 
     def _bound(self) -> Any:
@@ -409,21 +447,34 @@ def parameters_of(target: Any) -> Mapping[str, inspect.Parameter] | None:
         return None
 
 
+_UNDECLARED = inspect.Parameter("keyword", inspect.Parameter.KEYWORD_ONLY)
+
+
 def _argument(parameter: inspect.Parameter, value: Any, where: str) -> Any:
-    """Convert or refuse text, and a float for an integer, where a signature asks for numbers.
+    """Convert or refuse text, and a float for an integer, where a signature asks for other types.
 
     Annotations are compared by name, as they may be text that cannot be evaluated. Other values
     pass unchecked, because Python does not enforce annotations.
     """
     annotation = inspect.formatannotation(parameter.annotation)
     names = set(re.findall(r"\w+\b(?!\.)", annotation.lower()))
+    default = parameter.default
+    takes_text = isinstance(default, str) or bool(names & {"str", "literal"})
+    is_optional = default is None or bool(names & {"optional", "none", "nonetype"})
     names -= {"optional", "union", "none", "nonetype", "tensor"}
     if names == {"int"} and isinstance(value, float) and value.is_integer():
         return int(value)
+    if isinstance(value, list) and not takes_text:
+        return [None if type(item) is str and item == "None" else item for item in value]
     if not isinstance(value, str) or value in ("same", "valid"):  # paddings, often typed as int
         return value
-    if parameter.annotation is parameter.empty and type(parameter.default) in (int, float):
-        return parse_number(value)
+    is_untyped = parameter.annotation is parameter.empty or "any" in names
+    if not isinstance(value, StoredText):
+        is_scalar = not is_untyped and names <= {"int", "float", "bool"}  # which refuses None
+        if value == "None" and (is_optional or not (is_scalar or takes_text)):
+            return None
+        if is_untyped:
+            return _like_default(default, value, where)
     lists = names & {"tuple", "list", "sequence"}
     scalars = names - lists
     if not scalars or not scalars <= {"int", "float", "bool"}:
@@ -432,6 +483,28 @@ def _argument(parameter: inspect.Parameter, value: Any, where: str) -> Any:
         return parse_number(value)
     kind = float if "float" in scalars else int if "int" in scalars else bool
     return _field(list if lists else kind, value, where, parameter.default)
+
+
+def _like_default(default: object, text: str, where: str) -> Any:
+    """Convert text for a parameter whose default is all that tells its type."""
+    word = text.lower()
+    if isinstance(default, str):
+        if text == "None" != default:
+            log.warning("%s is passed as the text 'None'. For no value, write null.", where)
+        return text
+    if type(default) in (int, float):
+        return parse_number(text)
+    if isinstance(default, tuple | list) and text.startswith("("):
+        return _field(list, text, where, default)
+    if word in ("true", "false") or (isinstance(default, bool) and word in BOOLEANS):
+        return BOOLEANS[word]
+    if isinstance(default, bool) or (default is None and word in ("none", "no", "off")):
+        log.warning(
+            "%s is passed as the text %s, which counts as true. Its default is %s; in a config, "
+            "write true, false or null.",
+            *(where, show(text), default),
+        )
+    return text
 
 
 def _deferred(value: Any, where: str) -> Any:
@@ -454,7 +527,7 @@ def _resolved(value: Any) -> Any:
 
 def path_of(factory: Any) -> str:
     """Return the "package.module:Name" of a class or function."""
-    return f"{factory.__module__}:{factory.__qualname__}"
+    return saved_objects.name_of(factory) or f"{factory.__module__}:{factory.__qualname__}"
 
 
 def spec(plugin: Any) -> dict[str, Any]:

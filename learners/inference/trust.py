@@ -9,8 +9,10 @@ from typing import Any
 from torch import nn
 
 from workflow.errors import CheckpointError
+from workflow.saved_objects import is_saved
 
 OURS = ("learners", "transforms")
+RAGGED = "workflow.ragged:Ragged"  # a stage without fields, which a run adds by itself
 TORCH = ("torch.nn", "torch.nn.functional")
 ACTIVATIONS = ("elu", "gelu", "leaky_relu", "relu", "sigmoid", "silu", "softplus", "tanh")
 
@@ -21,6 +23,8 @@ def load_trusted(file: str, trust: tuple[str, ...], use: str, load: Callable[[],
     Billow's plug-ins and networks, and torch's layers and losses, are always trusted. Other objects
     must be defined in a package in `trust`; being imported there is not enough.
     """
+    if use == RAGGED:
+        return load()
     module, _, name = use.partition(":")
     package = module.partition(".")[0]
     of_torch = module in TORCH or module.startswith("torch.nn.modules.")
@@ -31,6 +35,8 @@ def load_trusted(file: str, trust: tuple[str, ...], use: str, load: Callable[[],
             f"trust={(*trust, package)}."
         )
     found = load()
+    if is_saved(use):  # it is this user's own, whichever package defines its class
+        return found
     origin = str(getattr(found, "__module__", ""))
     home = origin.partition(".")[0]
     if not isinstance(found, type):

@@ -20,11 +20,11 @@ import numpy as np
 import yaml
 from pydantic import BaseModel
 
-from workflow import plugins
 from workflow.config.aliases import join
-from workflow.config.objects import advice_for, as_use, is_code
+from workflow.config.objects import advice_for, as_use, is_code, plugin_values
 from workflow.errors import ConfigError
 from workflow.plugins import NUMBER, parse_number, shorten, show
+from workflow.saved_objects import is_module
 
 MAX_FILE_BYTES = 2**20
 MAX_DEPTH = 32
@@ -226,7 +226,7 @@ def plain_copy(values: Mapping[str, Any]) -> dict[str, Any]:
     """Copy a Python mapping into plain values, applying the same limits as to a file.
 
     Paths and dates become strings, tuples and arrays become lists, and plug-in dataclasses,
-    classes and functions become `use:` mappings. Any other object raises ConfigError.
+    classes, functions and modules become `use:` mappings. Any other object raises ConfigError.
     """
     budget = _Budget()
 
@@ -266,6 +266,6 @@ def _builtin(value: Any) -> Any:
         return value.item()
     if isinstance(value, BaseModel):
         return value.model_dump(exclude_unset=True)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return plugins.spec(value)
+    if dataclasses.is_dataclass(value) and not (isinstance(value, type) or is_module(value)):
+        return plugin_values(value)
     return value

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import plugins
+from workflow.compat.stored_text import keep_stored_text
 from workflow.config.loader import Config, read_config
 from workflow.contract import DataContract
 from workflow.driver.planning.adapters import build_chain
@@ -165,12 +166,14 @@ def find_trained_run(path: Path) -> TrainedRun:
             f"{checkpoint}: the run's config.yaml is missing two folders above. Leave checkpoints "
             "in their run folder, or copy config.yaml with them."
         )
-    as_trained = layout_overrides(read_metadata(checkpoint))
+    facts = read_metadata(checkpoint)
+    loaded = read_config(config, layout_overrides(facts))
+    keep_stored_text([loaded.learners.model, loaded.transforms.chain], facts.get("kept"))
     newest = None
     if best_or_all(path) != path:
         with suppress(CheckpointError):
             newest = read_newest_valid(path, lambda found: (found, read_samples(found)))[0]
-    return TrainedRun(checkpoint=checkpoint, config=read_config(config, as_trained), newest=newest)
+    return TrainedRun(checkpoint=checkpoint, config=loaded, newest=newest)
 
 
 def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:

@@ -9,12 +9,14 @@ import sys
 from pathlib import Path
 
 from workflow.config.loader import Config
+from workflow.saved_objects import is_saved
 from workflow.state.plugin_code import OWN, references
 
 
 def plugin_modules(config: Config) -> list[str]:
     """Return the modules of all "package.module:Name" references in a config."""
-    return sorted({use.partition(":")[0] for use in references(config.model_dump(mode="json"))})
+    uses = references(config.model_dump(mode="json"))
+    return sorted({use.partition(":")[0] for use in uses if not is_saved(use)})
 
 
 def user_code(config: Config) -> list[Path]:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from workflow.plugins import SHIPPED
+from workflow.plugins import SHIPPED, with_module_name
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ def references(value: Any) -> Iterator[str]:
     if isinstance(value, dict | list | tuple):
         for item in value.values() if isinstance(value, dict) else value:
             yield from references(item)
-    elif isinstance(value, str) and REFERENCE.fullmatch(value):
-        yield value
+    elif isinstance(value, str) and REFERENCE.fullmatch(use := with_module_name(value)):
+        yield use
 
 
 def user_files(specs: Any) -> dict[str, Path]:

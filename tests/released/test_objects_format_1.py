@@ -1,0 +1,16 @@
+"""A module that a notebook gave to Billow, in the first format of saved objects."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from workflow import plugins
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="its code is that of Python 3.11")
+def test_it_has_its_class_its_weights_and_its_global_values(monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(Path(__file__).parent / "objects-format-1"))
+    module = plugins.load("__main__.16d7aa615f7bfc99:Shifted", "network")
+    assert module(torch.tensor([3.0])).item() == 2 * 3 + 1

@@ -1,0 +1,167 @@
+"""Give a name to classes, functions and modules that other processes cannot import.
+
+An object from a notebook is pickled by value into the user's own data folder, and a config names
+it "__main__.DIGEST:Name". Every process of that user can then load it, also after the notebook has
+ended. The pickles are never in a run folder or an export, which may come from someone else.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import logging
+import os
+import pickle
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from workflow.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+VERSION = 1
+PACKAGE = "__main__"
+USE = re.compile(rf"{PACKAGE}\.([0-9a-f]{{16}}):(\w+)")
+COPY = "learners.state.snapshots:copy_network"  # loaded by name, as it needs PyTorch
+LARGE_BYTES = 2**28
+
+_originals: dict[object, tuple[str, Any]] = {}  # the last saved of each definition, with its name
+_loaded: WeakValueDictionary[str, Any] = WeakValueDictionary()
+_class_names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def is_module(value: object) -> bool:
+    """Return whether a value is an instance of `torch.nn.Module`, without importing PyTorch."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.nn.Module)
+
+
+def copy_module(module: Any) -> Any:
+    """Return an independent copy of a module, with its weights."""
+    return resolve_name(COPY)(module)
+
+
+def folder() -> Path:
+    """Return where the objects are. Pickled code is valid for only one version of Python."""
+    data = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not data.is_absolute():
+        data = Path.home() / ".local" / "share"
+    return data / "billow" / f"objects-{VERSION}" / str(sys.implementation.cache_tag)
+
+
+def save(value: Any, where: str) -> str:
+    """Save an object as it is now, and return its name. `where` is its config key.
+
+    Raises:
+        ConfigError: It cannot be pickled, or the folder cannot be written.
+    """
+    import cloudpickle
+
+    label = re.sub(r"\W", "", getattr(value, "__name__", type(value).__name__))
+    try:
+        saved = _for_training(value) if is_module(value) else value
+        content = cloudpickle.dumps(saved)
+    except Exception as e:  # the object's own code can raise anything
+        raise ConfigError(
+            f"{where}: {label} cannot be sent to other processes ({e}). Create such values inside "
+            "the function or the constructor that uses them."
+        ) from e
+    digest = _digest(content)
+    file = folder() / f"{digest}.pickle"
+    if not file.exists():
+        _write(file, content, where)
+    use = f"{PACKAGE}.{digest}:{label}"
+    is_definition = hasattr(value, "__qualname__")
+    _originals[(label, value.__module__) if is_definition else type(value)] = use, saved
+    return _named(saved, use)
+
+
+def _for_training(module: Any) -> Any:
+    """Copy a module to the CPU. One that was left in eval mode as a whole is to be trained."""
+    copy = copy_module(module).cpu()
+    return copy if copy.training else copy.train()
+
+
+def _write(file: Path, content: bytes, where: str) -> None:
+    torn = file.with_suffix(f".{os.getpid()}")
+    try:
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        torn.write_bytes(content)
+        torn.replace(file)
+    except OSError as e:
+        raise ConfigError(
+            f"{where}: cannot save the object in {file.parent}: {e}. Set XDG_DATA_HOME to another "
+            "folder of your own."
+        ) from e
+    if len(content) > LARGE_BYTES:
+        log.warning(
+            "%s: the object and the values that it uses take %d MiB in %s.",
+            *(where, len(content) >> 20, file),
+        )
+
+
+def is_saved(use: str) -> bool:
+    """Return whether a name has the form that `save` gives."""
+    return USE.fullmatch(use) is not None
+
+
+def load(use: str, where: str) -> Any:
+    """Return the object of a name: the original, if this process has it and it was not changed.
+
+    Raises:
+        ConfigError: The object is not in this user's folder, or cannot be loaded.
+    """
+    value = next((own for name, own in _originals.values() if name == use), _loaded.get(use))
+    if value is None:
+        value = _loaded[use] = _read(use, where)
+    _named(value, use)
+    return value
+
+
+def name_of(cls: object) -> str | None:
+    """Return the name under which a class was last saved or loaded, if any."""
+    return _class_names.get(cls) if isinstance(cls, type) else None
+
+
+def _named(value: Any, use: str) -> str:
+    if isinstance(value, type):
+        _class_names[value] = use
+    return use
+
+
+def _read(use: str, where: str) -> Any:
+    module, _, label = use.partition(":")
+    file = folder() / f"{module.partition('.')[2]}.pickle"
+    try:
+        content = file.read_bytes()
+    except OSError as e:
+        raise ConfigError(
+            f"{where}: {label} was given to Billow as a Python object, and its copy {file} cannot "
+            f"be read ({e.strerror}). Use the account and the Python version of that run, or copy "
+            "the file here. A TorchScript or ONNX export needs no such file."
+        ) from e
+    if _digest(content) != file.stem:
+        raise ConfigError(f"{where}: {file}, the saved copy of {label}, is damaged.")
+    try:
+        return _Unpickler(io.BytesIO(content)).load()
+    except Exception as e:  # such as a module that is no longer installed
+        raise ConfigError(f"{where}: the saved copy of {label} cannot be loaded: {e!r}.") from e
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
+class _Unpickler(pickle.Unpickler):
+    """Makes new classes. cloudpickle would overwrite the methods of the notebook's own."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        found: Callable[..., Any] = super().find_class(module, name)
+        if name != "_make_skeleton_class":
+            return found
+        return lambda *arguments: found(*arguments[:4], None, *arguments[5:])  # no tracking ID
