@@ -23,6 +23,9 @@ class Terminal:
                 self.written += os.read(self._descriptor, 65536)
         assert text is None or text.encode() in self.written, self.screen()
 
+    def type(self, text):
+        os.write(self._descriptor, text.encode())
+
     def press_ctrl_c(self):
         os.killpg(self.process.pid, signal.SIGINT)
 

@@ -362,7 +362,7 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
     def observer(folder: Path) -> Iterator[Callable[[], None]]:
         if saved is not None:
             print(f"resuming from {saved.path.name} of {saved.home}", flush=True)
-        view = console.RunDisplay(folder, plain=options.plain)
+        view = console.RunDisplay(folder, plain=options.plain, inline=options.inline)
         watch.start_page(folder, options)
         try:
             with view, announcing_stop():

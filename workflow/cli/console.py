@@ -23,12 +23,14 @@ REFRESH_S = 0.5
 LINE_S = 5.0  # interval between progress lines without a terminal
 SHARE = 0.2  # maximum fraction of time spent reading the journal
 BACKLOG_BYTES = 2**26  # of the journal; the display skips a longer backlog
+DEBUGGER_EVENTS = ("builtins.breakpoint", "pdb.Pdb")
 
 
 class RunDisplay:
-    """Displays a live run from its journal."""
+    """Displays a live run from its journal. In an `inline` run, it makes way for a debugger."""
 
-    def __init__(self, folder: Path, *, plain: bool) -> None:
+    def __init__(self, folder: Path, *, plain: bool, inline: bool = False) -> None:
+        self._inline = inline
         self._console = Console(soft_wrap=True, markup=False, emoji=False, highlight=False)
         self._exits = ExitStack()
         self._reader = OverviewReader(folder, known=journal_sizes(folder))
@@ -54,7 +56,16 @@ class RunDisplay:
             self._exits.callback(self._live.update, "")  # or a tall table stays in the scrollback
             self._exits.enter_context(handlers_redirected(stdout, sys.stdout))
             self._exits.enter_context(handlers_redirected(stderr, sys.stderr))
+            if self._inline:
+                sys.addaudithook(self._notice_debugger)
         return self
+
+    def _notice_debugger(self, event: str, arguments: object) -> None:
+        """Print plain lines from now on, because the table would erase a debugger's prompt."""
+        if event in DEBUGGER_EVENTS and self._live is not None:
+            self._live = None
+            self._every_s = LINE_S
+            self._exits.close()
 
     def __exit__(
         self,

@@ -14,9 +14,9 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -39,6 +39,7 @@ from workflow.utils.processes import python_environment
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+DEBUGGER = "PYTHONBREAKPOINT"
 CONNECT_S = 10  # time for a head that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
@@ -290,7 +291,8 @@ def _init_in_thread(init: Callable[[Callable[[], bool]], object]) -> None:
     def initialise() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
         try:
-            init(interrupted.is_set)
+            with _keeping_debugger():
+                init(interrupted.is_set)
         except BaseException as e:
             result.set_exception(e)
         else:
@@ -307,6 +309,18 @@ def _init_in_thread(init: Callable[[Callable[[], bool]], object]) -> None:
         wait([result], 1.0)  # for it to kill the processes that it has started
         atexit.register(_exit_if_connecting, result)
         raise
+
+
+@contextmanager
+def _keeping_debugger() -> Iterator[None]:
+    """Ray takes over `breakpoint()` in the driver, where it then fails in a later inline run."""
+    before = os.environ.get(DEBUGGER)
+    try:
+        yield
+    finally:
+        os.environ.pop(DEBUGGER, None)
+        if before is not None:
+            os.environ[DEBUGGER] = before
 
 
 def _keeping_sigterm() -> AbstractContextManager[None]:
