@@ -27,6 +27,7 @@ from typing import Any
 from workflow.config.schema import TransformsConfig
 from workflow.errors import (
     BillowError,
+    ConfigError,
     DataError,
     IterationSkipped,
     NodeLost,
@@ -660,7 +661,7 @@ class IngestCoordinator:
         readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
 
     def _replace_or_raise(self, reader: ReaderState, error: BillowError) -> None:
-        """Replace an actor, unless it raised before the first iteration, as any other one would."""
-        if not self.iterations and not isinstance(error, NodeLost):
+        """Replace an actor, unless any other would fail too: by the config, or from the start."""
+        if isinstance(error, ConfigError) or not (self.iterations or isinstance(error, NodeLost)):
             raise error
         self.lose(reader, error)
