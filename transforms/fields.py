@@ -1,8 +1,8 @@
 """Transforms for meshes in one to three dimensions.
 
 Their arrays have shape (channels, *grid) and SI units. The grid is in array order, (z, y, x), and
-so are all per-axis settings. Stages that change the grid apply to every field of the frame, before
-or after its channels are stacked. NaN marks invalid cells.
+so are all per-axis settings. Stages that change the grid apply to every field on it, before or
+after its channels are stacked; see also `workflow.off_grid`. NaN marks invalid cells.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ class Channels(_FieldStage):
         found = _inspected(self, frame, self.records)
         if isinstance(found, Dropped):
             return found
-        return _with(found, {self.name: _stack(found, self.records)})
+        stacked = _with(found, {self.name: _stack(found, self.records)})
+        return meshes.with_origin(stacked, self.records, [self.name])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -268,6 +269,7 @@ class NextStep(_FieldStage):
             first_given=self.history * len(newest.values),
             start_s=inputs[-1].at.time_s if inputs else np.nan,
         )
+        frame = meshes.with_origin(frame, self.records, [INPUT, TARGET])
         return replace(frame, arrays=arrays, targets=targets, parameters=newest.parameters)
 
     def _require_fixed_mesh(self, frame: Frame) -> None:
@@ -450,7 +452,7 @@ class Mask(_FieldStage):
                 raise ConfigError(f"Mask must come before {type(stage).__name__}.")
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        paths = meshes.on_grid(frame)
+        paths = meshes.on_grid(frame) | meshes.beside_grid(frame)
         return inspect_fields(frame, paths, fill_value=self.fill_value, detect=self.detect)
 
 
@@ -523,6 +525,11 @@ class Patch(_FieldStage):
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         size = _per_axis(self, "size", frame)
+        if beside := meshes.beside_grid(frame):
+            raise ConfigError(
+                f"Patch cannot tell which part of '{min(beside)}' belongs to a patch, because it "
+                "is not on the grid. Cut the arrays in a transform of your own."
+            )
         grids = sorted({array.shape[-len(size) :] for array in meshes.on_grid(frame).values()})
         if len(grids) != 1 or np.greater(size, grids[0]).any():
             raise ConfigError(f"Patch needs fields on one grid of at least {size}, got {grids}.")
@@ -646,7 +653,13 @@ def _cells(array: Array | stored.StoredArray, where: list[slice]) -> Array:
 
 
 def _map_fields(frame: Frame, change: Callable[[Array], Array]) -> Frame:
-    return _with(frame, {name: change(array) for name, array in meshes.on_grid(frame).items()})
+    fields = meshes.on_grid(frame)
+    if not fields and (beside := meshes.beside_grid(frame)):
+        raise ConfigError(
+            f"Crop and Coarsen change only the fields on the grid, and '{min(beside)}' has another "
+            "shape than the largest field. Change it in a transform of your own."
+        )
+    return _with(frame, {name: change(array) for name, array in fields.items()})
 
 
 def _per_axis(stage: object, name: str, frame: Frame) -> tuple[Any, ...]:

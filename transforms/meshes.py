@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import numpy as np
 
 from workflow import scans
 from workflow.errors import ConfigError, DataError
+from workflow.off_grid import is_off_grid
 from workflow.types import Array, Frame
 from workflow.windows.steps import EDGES
 
@@ -103,6 +105,8 @@ def _joined(found: Sequence[Part], dtype: type[np.floating]) -> Array:
 def _part(frame: Frame, path: str) -> Part:
     array = np.atleast_1d(frame.arrays[path])
     axes = len(frame.box.extent) or (1 if EDGES in frame.arrays else array.ndim)
+    if is_off_grid(frame, path):
+        axes = len(frame.dimensions[path.partition("/")[0]])
     array = array.reshape(-1, *array.shape[-axes:])
     if array.dtype.kind == "c":
         array = np.concatenate([array.real, array.imag])
@@ -118,8 +122,8 @@ def parts(frame: Frame, records: Sequence[str]) -> list[Part]:
         if part.shape[1:] != grid:
             raise ConfigError(
                 f"Channels must share a grid, but '{paths[0]}' has shape {grid} and "
-                f"'{path}' has {part.shape[1:]}. Choose records of one shape, or put "
-                "transforms.fields:Crop first."
+                f"'{path}' has {part.shape[1:]}. Choose records of one shape, put "
+                "transforms.fields:Crop first, or stack each with Channels of its own."
             )
     return found
 
@@ -140,8 +144,24 @@ def on_grid(frame: Frame) -> dict[str, Array]:
     return {
         name: array
         for name, array in frame.arrays.items()
-        if is_field(name, array) and not _is_particle_data(frame, name)
+        if is_field(name, array)
+        and not (_is_particle_data(frame, name) or is_off_grid(frame, name))
     }
+
+
+def beside_grid(frame: Frame) -> dict[str, Array]:
+    """Return the arrays that `workflow.off_grid` describes."""
+    return {name: array for name, array in frame.arrays.items() if is_off_grid(frame, name)}
+
+
+def with_origin(frame: Frame, records: Sequence[str], names: Sequence[str]) -> Frame:
+    """Note that arrays are beside the grid if the records that they are stacked from are."""
+    dimensions = {name: axes for name, axes in frame.dimensions.items() if name not in names}
+    if is_off_grid(frame, records[0]):
+        dimensions |= dict.fromkeys(names, frame.dimensions[records[0].partition("/")[0]])
+    elif not any(is_off_grid(frame, name) for name in names):
+        return frame
+    return replace(frame, dimensions=dimensions)
 
 
 def _is_particle_data(frame: Frame, path: str) -> bool:

@@ -98,7 +98,8 @@ def evaluate_fields(
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
     by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
-    if ModelAttributes(surrogate.model).predicts_logits or by_loss.is_needed(fetched(first.arrays)):
+    has_no_vrmse = ModelAttributes(surrogate.model).predicts_logits or _is_one_cell(first, target)
+    if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
         _evaluate_losses(by_loss, steps, folder, screen)
         return
     predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
@@ -161,6 +162,10 @@ def _limit(config: Config) -> str:
     if validation.data:
         return by_samples
     return f"validation.windows={validation.windows} with {by_samples}"
+
+
+def _is_one_cell(step: _Step, target: str) -> bool:
+    return set(step.arrays[target].shape[1:]) == {1}
 
 
 def _evaluate_losses(

@@ -2,22 +2,39 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
+from workflow import off_grid
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import check_parameters
-from workflow.streams.openpmd.schema import AXES, MESHES, OFF_GRID, stored_type
+from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
 from workflow.streams.openpmd.units import as_unit
-from workflow.types import CHARGE, LENGTH, MASS, MOMENTUM, Array, Box, Frame, Grid, Series, Unit
+from workflow.types import (
+    CHARGE,
+    LENGTH,
+    MASS,
+    MOMENTUM,
+    Array,
+    Box,
+    Dimension,
+    Frame,
+    Grid,
+    Series,
+    Unit,
+)
 
 log = logging.getLogger(__name__)
+
+Shape = tuple[int, ...]
 
 MOST_CHANNELS = 8  # a longer first axis is taken for one of the grid without a warning
 PARTICLE_UNITS = {
@@ -31,7 +48,11 @@ PARTICLE_UNITS = {
 
 
 class FrameBuilder:
-    """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`."""
+    """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`.
+
+    The grid is that of the largest field. A field that has once had another shape stays beside the
+    grid; see `workflow.off_grid`.
+    """
 
     def __init__(
         self,
@@ -47,6 +68,7 @@ class FrameBuilder:
         self._dt = float(_numbers("dt", [dt], above=0.0)[0])
         self._units = {name: as_unit(unit) for name, unit in (units or {}).items()}
         self._software = software
+        self._off_grid: set[str] = set()  # records
 
     def build(
         self,
@@ -66,32 +88,48 @@ class FrameBuilder:
                 f"Steps must increase, but {step} follows {after}. Write all arrays of a step in "
                 "one call."
             )
-        meshes = _meshes(fields, len(self._spacing) if self._spacing.ndim else None)
+        axes = len(self._spacing) if self._spacing.ndim else None
+        meshes = _meshes(fields, axes)
+        grid = _grid(meshes, axes, without=self._off_grid)
         records = _particles(particles)
         if not meshes and not records:
             raise DataError(f"Step {step} has neither fields nor particles.")
-        if after is None and meshes and not self._spacing.ndim:
-            _warn_of_channels(meshes)
-        series, box = self._describe(meshes, records, first=after is None)
+        if after is None and grid and axes is None:
+            _warn_of_channels(fields, {n: a for n, a in meshes.items() if a.shape == grid})
+        beside = {
+            record: off_grid.dimensions(array.shape)
+            for name, array in meshes.items()
+            if (record := name.partition("/")[0]) in self._off_grid or array.shape != grid
+        }
+        series, box = self._describe(meshes, records, grid, beside, first=after is None)
+        time_s = check_parameters({"time": step * self._dt if time is None else time})["time"]
+        self._off_grid |= beside.keys()
         return series, Frame(
             stream="",
             iteration=int(step),
-            time_s=check_parameters({"time": step * self._dt if time is None else time})["time"],
+            time_s=time_s,
             dt_s=self._dt,
             box=box,
             arrays=meshes | records,
             parameters=parameters,
+            dimensions=beside,
         )
 
     def _describe(
-        self, meshes: Mapping[str, Array], records: Mapping[str, Array], *, first: bool
+        self,
+        meshes: Mapping[str, Array],
+        records: Mapping[str, Array],
+        shape: Shape,
+        beside: Mapping[str, Sequence[Dimension]],
+        *,
+        first: bool,
     ) -> tuple[Series, Box]:
+        """Describe a step from its grid's `shape` and the axes of the records `beside` it."""
         names = frozenset(name.split("/")[0] for name in meshes)
         if both := names & {name.split("/")[0] for name in records}:
             raise DataError(f"'{min(both)}' is both a field and a species. Rename one of them.")
         if reserved := names.intersection(OFF_GRID):
             raise DataError(f"The field name '{min(reserved)}' is reserved for radiation data.")
-        shape = next((array.shape for array in meshes.values()), ())
         if shape and self._origin.shape not in ((), (len(shape),)):
             raise DataError(f"origin has {self._origin.size} values, but the grid is {shape}.")
         spacing, origin = (np.resize(v, len(shape)) for v in (self._spacing, self._origin))
@@ -106,13 +144,19 @@ class FrameBuilder:
                 dimension = given.dimension if any(given.dimension) else usual.dimension
                 given = replace(usual, si=given.si, dimension=dimension)
             units[name] = given
+        attributes: dict[str, Any] = {}
+        for name in names:
+            if name in beside:
+                attributes[f"{MESHES}{name}/{DIMENSIONS}"] = json.dumps(beside[name])
+            else:
+                attributes[f"{MESHES}{name}/gridGlobalOffset"] = origin
         series = Series(
             grid=Grid(shape=shape[::-1], spacing_m=tuple(spacing[::-1].tolist())),
             dt_s=self._dt,
             software=self._software,
             units=units,
             meshes=names,
-            attributes={f"{MESHES}{name}/gridGlobalOffset": origin for name in names},
+            attributes=attributes,
         )
         corner = np.rint(origin / spacing).astype(int)[::-1]
         return series, Box(index=0, offset=tuple(corner.tolist()), extent=shape[::-1])
@@ -170,25 +214,70 @@ def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
             raise DataError(f"Field '{name}' has shape {array.shape}. Pass numbers as parameters.")
         if name.count("/") > 1:
             raise DataError(f"Field '{name}' is nested too deeply. Use 'field/component'.")
-    axes = axes or min([len(AXES), *(array.ndim for array in given.values())])
-    meshes: dict[str, Array] = {}
-    for name, array in given.items():
-        stacked = array.ndim == axes + 1 and "/" not in name
-        if stacked and len(array) > len(AXES) and len(array) >= min(array.shape[1:]):
-            stacked = False  # more likely a grid axis than components
-        meshes |= _components(array, f"{name}/") if stacked else {name: array}
-    shapes = {array.shape for array in meshes.values()}
-    if len(shapes) > 1 or any(len(shape) != axes for shape in shapes):
-        found = ", ".join(f"{name} {array.shape}" for name, array in given.items())
-        raise DataError(
-            f"All fields must share one {axes}-D grid, got {found}. Give a vector field as a tuple "
-            "of components, and one spacing per axis."
-        )
+    grid_axes = axes or min([len(AXES), *(array.ndim for array in given.values())])
+    meshes = _unstacked(given, lambda array: _may_be_stacked(array, grid_axes))
+    shapes = {array.shape for array in given.values()}
+    if axes is None and len({array.shape for array in meshes.values()}) > 1:
+        meshes = _unstacked(given, lambda array: _is_stacked_among(array, shapes))
+    first: dict[str, Shape] = {}
+    for name, array in meshes.items():
+        record = name.partition("/")[0]
+        if array.ndim > (axes or len(AXES)):
+            raise DataError(
+                f"Field '{name}' of shape {array.shape} has more than {axes or len(AXES)} axes. "
+                "Give a vector field as a tuple of components, and one spacing per axis."
+            )
+        if first.setdefault(record, array.shape) != array.shape:
+            raise DataError(
+                f"The components of '{record}' must have one shape, got {first[record]} and "
+                f"{array.shape}. Give each a name of its own."
+            )
     return meshes
 
 
-def _warn_of_channels(meshes: Mapping[str, Array]) -> None:
-    """Warn if the grid's first axis is so short that it may be meant as channels."""
+def _unstacked(
+    arrays: Mapping[str, Array], is_stacked: Callable[[Array], bool]
+) -> dict[str, Array]:
+    meshes: dict[str, Array] = {}
+    for name, array in arrays.items():
+        has_components = "/" not in name and is_stacked(array)
+        meshes |= _components(array, f"{name}/") if has_components else {name: array}
+    return meshes
+
+
+def _may_be_stacked(array: Array, axes: int) -> bool:
+    """Return whether the first axis is more likely one of components than one of the grid."""
+    return array.ndim == axes + 1 and (len(array) <= len(AXES) or len(array) < min(array.shape[1:]))
+
+
+def _is_stacked_among(array: Array, shapes: Collection[Shape]) -> bool:
+    """Decide the same where shapes differ. A boundary line has the shape of a component, too."""
+    if array.shape[1:] not in shapes:
+        return _may_be_stacked(array, len(AXES))
+    is_short = len(array) <= MOST_CHANNELS and 2 * len(array) < min(array.shape[1:])
+    return len(array) <= len(AXES) or is_short
+
+
+def _grid(meshes: Mapping[str, Array], axes: int | None, *, without: Collection[str]) -> Shape:
+    """Return the shape of the first field that has the most axes and then cells, or ()."""
+    shapes = [a.shape for name, a in meshes.items() if name.partition("/")[0] not in without]
+    grid = max(shapes, key=lambda shape: (len(shape), math.prod(shape)), default=())
+    if grid and axes not in (None, len(grid)):
+        raise DataError(f"spacing has {axes} values, but the largest field has the shape {grid}.")
+    return grid
+
+
+def _warn_of_channels(given: Any, meshes: Mapping[str, Array]) -> None:
+    """Warn if the grid's first axis may be meant as channels, or many channels as an axis."""
+    components = Counter(name.partition("/")[0] for name in meshes if "/" in name)
+    for record, count in components.items():
+        shape = tuple(getattr(given.get(record), "shape", ()))
+        if count > MOST_CHANNELS and 0 < len(shape) <= len(AXES):
+            log.warning(
+                "Field '%s' of shape %s is taken as %d channels. If its first axis belongs to the "
+                "grid, give one spacing per axis. Otherwise give it as tuple(%s).",
+                *(record, shape, count, record),
+            )
     name, array = next(iter(meshes.items()))
     is_short = array.ndim > 1 and len(array) <= min(MOST_CHANNELS, min(array.shape[1:]) // 2)
     if is_short and not any("/" in other for other in meshes):

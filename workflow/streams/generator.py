@@ -17,7 +17,7 @@ from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import GENERATOR
-from workflow.streams.openpmd.schema import record_of
+from workflow.streams.openpmd.schema import off_grid_shape, record_of
 from workflow.types import Frame, Hosting, Series
 
 WHERE = "source.producer"
@@ -49,6 +49,7 @@ class GeneratorProducer:
     def __init__(self, function: plugins.Call) -> None:
         self._function = function
         self._series: Series | None = None
+        self._builder = FrameBuilder()
         known = plugins.parameters_of(function.target) or {}
         self._seeded = "seed" in known and "seed" not in function.arguments
         required = (
@@ -128,6 +129,7 @@ class GeneratorProducer:
         given = {key: output.pop(key) for key in (*GEOMETRY, "dt") if key in output}
         if after is None:
             geometry |= given
+            self._builder = FrameBuilder(**geometry, software=GENERATOR)
         for key, value in given.items():
             same = key in geometry and np.array_equal(value, geometry[key])
             if not same and (key != "dt" or "time" not in output):
@@ -136,7 +138,7 @@ class GeneratorProducer:
         step = output.pop("step", 0 if after is None else after + 1)
         time, particles = output.pop("time", None), output.pop("particles", None)
         numbers = {name: output.pop(name) for name in [*output] if _is_number(output[name])}
-        return FrameBuilder(**geometry, software=GENERATOR).build(
+        return self._builder.build(
             step,
             output,
             time=None if time is None else _real("time", time),
@@ -151,7 +153,10 @@ class GeneratorProducer:
             raise DataError(
                 f"{where} has '{min(new)}', which the first output lacks. Yield it there too."
             )
-        if series.meshes and series.grid.shape != first.grid.shape:
+        for record in series.meshes:
+            if off_grid_shape(series, record) != off_grid_shape(first, record):
+                raise DataError(f"{where} has '{record}' in another shape than the first output.")
+        if series.grid.shape and series.grid.shape != first.grid.shape:
             raise DataError(
                 f"{where} has the grid {series.grid.shape[::-1]}, but the first output has "
                 f"{first.grid.shape[::-1]}."

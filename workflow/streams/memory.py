@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from workflow.errors import DataError, StreamError
+from workflow.off_grid import is_off_grid
 from workflow.ranges import Draw, select_ranges
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
@@ -401,6 +402,7 @@ def _grids(series: Series | None, frame: Frame) -> list[Domain]:
             turn=(),
         ).domain()
         for kind in sorted(kinds.intersection(series.meshes) - OFF_GRID.keys())
+        if not is_off_grid(frame, kind)
     ]
 
 

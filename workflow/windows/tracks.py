@@ -364,7 +364,9 @@ class TimeWindows:
         before = self.step.known
         if not last.corner or now.number not in (-1, last.number + 1):
             return (), FILLING
-        if last.corner != now.corner or last.values.shape != now.values.shape:
+        # An output with only arrays beside the grid has a box without axes.
+        has_moved = last.corner != now.corner and any(last.corner + now.corner)
+        if has_moved or last.values.shape != now.values.shape:
             return (), "the box has changed its place or size"
         self.step = self.step.after(now.interval, last.interval, dt_s)
         if before is not None and before != self.step.known:

@@ -27,6 +27,7 @@ from workflow.streams.openpmd.schema import (
     Layout,
     base_path,
     grid_spacing,
+    off_grid_shape,
     patch_columns,
     static_attributes,
 )
@@ -149,7 +150,7 @@ def _mesh(name: str, series: Series, frames: Sequence[Frame]) -> GlobalArray:
     """Lay out a mesh component as grid blocks, one row per box, or one shared array."""
     kind = name.split("/")[0]
     first = next(frame.arrays[name] for frame in frames if name in frame.arrays)
-    if kind in OFF_GRID and OFF_GRID[kind][0] != RANK:
+    if (kind in OFF_GRID and OFF_GRID[kind][0] != RANK) or off_grid_shape(series, kind):
         blocks: Blocks = (((0,) * first.ndim, first),)
         shape = first.shape
     elif kind not in OFF_GRID and first.ndim == len(series.grid.shape):

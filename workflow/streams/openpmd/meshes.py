@@ -20,6 +20,7 @@ from functools import cached_property
 import numpy as np
 
 from workflow.errors import DataError
+from workflow.off_grid import are_indices
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
 from workflow.streams.openpmd.step import Span, read_attribute
@@ -165,6 +166,10 @@ class Meshes:
         """
         shape = self.contents.shape(component)
         lattice = self.lattice(component)
+        if lattice is None and any(
+            map(are_indices, self.contents.dimensions([component]).values())
+        ):
+            return ((0,) * len(shape), shape), False
         if component not in self._sharing:  # both tests look at every box
             divided = lattice is not None and self.is_divided(lattice, boxes, axes)
             per_box = not divided and is_per_box(self.contents, component, boxes)

@@ -18,7 +18,9 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
+from workflow import off_grid
 from workflow.errors import ConfigError, DataError
+from workflow.streams.openpmd.labels import decode_dimensions
 from workflow.types import DIMENSIONLESS, Array, Series, Unit
 
 Encoding = Literal["variable_based", "group_based"]
@@ -111,6 +113,12 @@ def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
     """Return the record of a component path: "e/momentum/x" -> "e/momentum"."""
     parts = component.split("/")
     return parts[0] if parts[0] in meshes else "/".join(parts[:2])
+
+
+def off_grid_shape(series: Series, mesh: str) -> tuple[int, ...]:
+    """Return the shape of a mesh that is beside the grid, or else (); see `workflow.off_grid`."""
+    axes = decode_dimensions(series.attributes.get(f"{MESHES}{mesh}/{DIMENSIONS}", "[]"))
+    return tuple(axis.size for axis in axes) if off_grid.are_indices(axes) else ()
 
 
 def preserve_scalar_type(value: Any) -> Any:
@@ -254,8 +262,10 @@ def _mesh(static: AttributeSet, form: IterationStructure, name: str, dimensions:
     kind, series = name.split("/")[0], form.series
     mesh, path, unit = form.base + MESHES + kind, form.base + MESHES + name, form.unit(name)
     labels = list(OFF_GRID.get(kind, ("x",)))
+    if beside := off_grid_shape(series, kind):
+        labels = [dimension.axis for dimension in off_grid.dimensions(beside)]
     spacing, unit_length = np.ones(len(labels)), 1.0
-    if kind not in OFF_GRID and dimensions == len(series.grid.shape):
+    if not beside and kind not in OFF_GRID and dimensions == len(series.grid.shape):
         labels = list((series.grid.axes or AXES)[:dimensions][::-1])
         spacing, unit_length = grid_spacing(series)
         static.attributes[f"{mesh}/fieldSmoothing"] = "none"
@@ -263,7 +273,7 @@ def _mesh(static: AttributeSet, form: IterationStructure, name: str, dimensions:
         {
             f"{mesh}/axisLabels": labels,
             f"{mesh}/dataOrder": "C",
-            f"{mesh}/geometry": "cartesian",
+            f"{mesh}/geometry": "other" if beside else "cartesian",
             f"{mesh}/gridSpacing": spacing,
             f"{mesh}/gridGlobalOffset": np.zeros(len(spacing)),
             f"{mesh}/gridUnitSI": np.float64(unit_length),

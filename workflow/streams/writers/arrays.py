@@ -104,9 +104,10 @@ class Writer:
 
         Args:
             step: The step number, greater than the previous one.
-            fields: Arrays on one grid, of shape (x,), (y, x) or (z, y, x). A vector field is a
-                dict or tuple of components. An array (components, *grid) also works if another
-                field or `spacing` shows how many axes the grid has.
+            fields: Arrays of shape (x,), (y, x) or (z, y, x). The largest defines the grid, and
+                others, such as sensors, may have any shape. A vector field is a dict or tuple of
+                components. An array (components, *grid) also works if another field or `spacing`
+                shows how many axes the grid has.
             time: Simulation time [s]; by default `step * dt`.
             particles: Records by species, such as {"e": {"position": x, "mass": m}}. A record has
                 shape (n,) or (n, components), or is a dict of components or a number.
