@@ -122,6 +122,11 @@ class ModelAttributes:
         return str(path) if path else None
 
     @property
+    def init_strict(self) -> bool:
+        """Whether all of them must match its network."""
+        return bool(getattr(self._model, "init_strict", True))
+
+    @property
     def gradients_only(self) -> bool:
         """Whether it promises constant buffers and uses all its parameters."""
         return bool(getattr(self._model, "gradients_only", False))

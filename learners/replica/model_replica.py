@@ -24,7 +24,7 @@ from learners.networks import (
 )
 from learners.protocols import Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
-from learners.replica.pretrained import load_pretrained
+from learners.replica.pretrained import load_initial_weights
 from learners.runtime.environment import deterministic_torch, torch_threads
 from learners.state.average import WeightAverage
 from learners.state.buffers import Buffers
@@ -108,9 +108,7 @@ class ModelReplica:
     def _build(self) -> torch.nn.Module:
         with deterministic_torch(self._threads):
             network = build_network(self._model, self._seed)
-        pretrained = ModelAttributes(self._model).init_from
-        if pretrained:
-            load_pretrained(network, pretrained)
+        load_initial_weights(self._model, network)
         return network.to(self._placement) if self._placement else network
 
     def _declared_shapes(self) -> dict[str, list[int]] | None:

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load_file
 from torch import nn
 
-from learners.components.change_scale import BUFFER
 from learners.inference.self_check import verify
 from learners.networks import build_network, on_cpu
-from learners.runtime.compiled import plain_names
-from learners.state.snapshots import WEIGHTS, load_weights
-from learners.supervised import NetworkWithLoss
+from learners.replica.state_files import read_state
+from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
+from learners.state.snapshots import WEIGHTS
 from workflow.compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError
-from workflow.model_abilities import network_seed
+from workflow.model_abilities import ModelAttributes, network_seed
 from workflow.plugins import expand_path, shorten
 from workflow.protocols import SELF_CHECK
 from workflow.state.checkpoint import (
@@ -33,39 +31,51 @@ from workflow.state.checkpoint import (
 from workflow.state.source_facts import source_facts
 from workflow.types import Array
 
+log = logging.getLogger(__name__)
 
-def load_pretrained(network: nn.Module, source: str) -> None:
-    """Load all weights and buffers of a network.
+KEY = "learners.model.init_from"
+
+
+def load_initial_weights(model: Any, network: nn.Module) -> None:
+    """Give a model's network the weights of its `init_from`, if it has one."""
+    attributes = ModelAttributes(model)
+    if attributes.init_from:
+        load_pretrained(network, attributes.init_from, strict=attributes.init_strict)
+
+
+def load_pretrained(network: nn.Module, source: str, *, strict: bool = True) -> None:
+    """Load the weights and buffers of a network.
 
     Args:
         network: The network to change.
         source: A run folder, checkpoint or export, or a state dict saved by safetensors or
-            `torch.save`. The latter is read with `weights_only`, which runs no code.
+            `torch.save`. No code is run from it.
+        strict: Whether every weight must match. Otherwise a warning lists the others.
 
     Raises:
         ConfigError: The source cannot be read or does not match the network.
     """
     try:
-        path = Path(expand_path(source))
-        if path.is_dir():
-            state, _, _ = read_newest_valid(best_or_all(path), read_checkpoint)
-            load_weights(network, inference_weights(state))
-            return
-        saved = _read(path)
-        if any(name.startswith(WEIGHTS) for name in saved):
-            load_weights(network, {name: tensor.numpy() for name, tensor in saved.items()})
-        else:
-            inner = network.network if isinstance(network, NetworkWithLoss) else network
-            own = {name: b for name, b in inner.named_buffers() if name == BUFFER}
-            for name in own:  # Billow's addition, which the user's own training did not have
-                delattr(inner, name)
-            inner.load_state_dict(plain_names(saved))
-            for name, buffer in own.items():
-                inner.register_buffer(name, buffer)
+        left = _load(network, Path(expand_path(source)))
     except Exception as e:  # torch.load raises many types
+        raise ConfigError(f"{KEY}: cannot load '{source}': {shorten(str(e), 600)}") from e
+    if left and strict:
         raise ConfigError(
-            f"learners.model.init_from: cannot load '{source}': {shorten(str(e), 600)}"
-        ) from e
+            f"{KEY}: '{source}' does not match the network. {left} To load the rest, set "
+            "learners.model.init_strict=false."
+        )
+    if left:
+        log.warning("%s: loaded only a part of '%s'. %s", KEY, source, left)
+
+
+def _load(network: nn.Module, path: Path) -> Leftovers:
+    if path.is_dir():
+        state, _, _ = read_newest_valid(best_or_all(path), read_checkpoint)
+        return load_billow_weights(network, inference_weights(state))
+    saved = read_state(path)
+    if not any(name.startswith(WEIGHTS) for name in saved.entries):
+        return load_state_dict(network, saved)
+    return load_billow_weights(network, {name: t.numpy() for name, t in saved.entries.items()})
 
 
 def pretrained_moments(source: str) -> dict[str, Array]:
@@ -78,7 +88,7 @@ def pretrained_moments(source: str) -> dict[str, Array]:
         if (path := Path(expand_path(source))).is_dir():
             moments = read_newest_valid(best_or_all(path), read_checkpoint)[1]
         else:
-            saved = {n: t for n, t in _read(path).items() if n.startswith("moments/")}
+            saved = {n: t for n, t in read_state(path).entries.items() if n.startswith("moments/")}
             moments = {name.removeprefix("moments/"): t.numpy() for name, t in saved.items()}
     except Exception as e:  # torch.load raises many types
         raise ConfigError(
@@ -117,16 +127,7 @@ def pretrained_facts(source: str) -> dict[str, Any] | None:
 
 def verify_pretrained(model: Any, facts: Mapping[str, Any]) -> None:
     """Warn if a model with the weights of its `init_from` does not compute the same."""
-    if SELF_CHECK in facts:
+    if SELF_CHECK in facts and ModelAttributes(model).init_strict:
         network = build_network(model := on_cpu(model), facts["seed"])
         load_pretrained(network, model.init_from)
         verify(model, network, facts, "learners.model.init_from")
-
-
-def _read(path: Path) -> Mapping[str, Any]:
-    with path.open("rb") as file:
-        if file.read(9)[8:] == b"{":  # safetensors: a length, then JSON
-            return load_file(path)
-    saved = torch.load(path, map_location="cpu", weights_only=True)
-    nested = (saved.get(key) for key in ("state_dict", "model_state_dict", "model"))
-    return next((state for state in nested if isinstance(state, Mapping)), saved)

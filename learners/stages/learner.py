@@ -13,7 +13,7 @@ from learners.networks import build_network, on_available_device, on_cpu, wants_
 from learners.peers.capabilities import interface_address
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from learners.protocols import Model, Optimizer
-from learners.replica.pretrained import load_pretrained
+from learners.replica.pretrained import load_initial_weights
 from learners.runtime.devices import describe_device
 from learners.runtime.environment import deterministic_torch
 from learners.stages.block import BlockRunner
@@ -81,8 +81,7 @@ class StageLearner:
         with deterministic_torch(self._threads):
             if self._stage is None:
                 network = build_network(self._model, self._seed)
-                if source := getattr(self._model, "init_from", None):  # may set constants too
-                    load_pretrained(network, str(source))
+                load_initial_weights(self._model, network)  # may set constants too
                 self._stage = Stage(self._model, network, split, self._index, device=self._device)
                 self._optimizer = StageOptimizer(self._stage, self._plugin)
             self._optimizer.load_state(state, extras)

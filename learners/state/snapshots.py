@@ -61,7 +61,7 @@ def _persistent(network: torch.nn.Module, name: str) -> bool:
     return key not in network.get_submodule(module)._non_persistent_buffers_set
 
 
-def _weights(network: torch.nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+def weight_tensors(network: torch.nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the parameters and buffers, and the initial values of optional ones, by state key."""
     tensors: dict[str, Tensor] = {WEIGHTS + name: p for name, p in network.named_parameters()}
     constants, initial = vars(network).get(CONSTANTS, {}), {}
@@ -84,7 +84,7 @@ def view_weights(network: torch.nn.Module) -> dict[str, Array]:
 
     Tied weights appear under their first name, complex values as pairs and bfloat16 as float32.
     """
-    tensors, initial = _weights(network)
+    tensors, initial = weight_tensors(network)
     return {
         name: _view(tensor)
         for name, tensor in tensors.items()
@@ -97,15 +97,21 @@ def copy_weights(network: torch.nn.Module) -> dict[str, Array]:
     return {name: array.copy() for name, array in view_weights(network).items()}
 
 
-def load_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> None:
-    """Load a state's weights in place; raise CheckpointError first if they do not match."""
-    tensors, initial = _weights(network)
+def load_weights(
+    network: torch.nn.Module, state: Mapping[str, Array], *, partial: bool = False
+) -> None:
+    """Load a state's weights in place; raise CheckpointError first if they do not match.
+
+    A `partial` state may lack any of them.
+    """
+    tensors, initial = weight_tensors(network)
     given = {name: array for name, array in plain_names(state).items() if name.startswith(WEIGHTS)}
     for name, tensor in tensors.items():
         if is_lazy(tensor) and name in given:
             shape = given[name].shape
             tensor.materialize(shape[:-1] if tensor.dtype.is_complex else shape)
-    wanted = {name: t for name, t in tensors.items() if name in given or name not in initial}
+    optional = tensors if partial else initial
+    wanted = {name: t for name, t in tensors.items() if name in given or name not in optional}
     for name, value in (initial | _validated_tensors(given, wanted, copy=False)).items():
         if 0 in tensors[name].stride():  # an expanded tensor cannot be written to
             if not same_values(tensors[name], value):

@@ -52,7 +52,10 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         source = plugins.load(f"{SOURCES}:pretrained_facts", KEY)(path)
     if source is not None:
         model = with_fields(model, network_seed=source["network_seed"])
-    keeps = source is not None and _can_keep(source, normaliser) if asked is None else asked
+    keeps = asked
+    if keeps is None:
+        is_whole = ModelAttributes(model).init_strict
+        keeps = source is not None and is_whole and _can_keep(source, normaliser)
     model = with_fields(model, keep_statistics=keeps)
     if not keeps or (normaliser is None and asked is None):
         return Pretrained(model=model, normaliser=normaliser, source=source)
