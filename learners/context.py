@@ -14,7 +14,16 @@ from torch import Tensor, nn
 from learners.data.inputs import VALID
 from learners.score_units import as_tensor, convert
 from workflow import context_arrays
-from workflow.context_arrays import MEAN, PARAMETER, SPACING, STD, STEP, TIME_STEP
+from workflow.context_arrays import (
+    MEAN,
+    PARAMETER,
+    SPACING,
+    STD,
+    STEP,
+    TIME,
+    TIME_STEP,
+    UNROLLED_STEP,
+)
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, parameters_of, suggest_name
 from workflow.score_units import Conversion, Units
@@ -24,6 +33,7 @@ from workflow.windows.steps import INPUT
 log = logging.getLogger(__name__)
 
 SAME_SPACING = 1e-6  # relative difference
+TIME_RESOLUTION = 2.0**-14  # of a time; float32 has about 1,000 values in it
 CHECKED_STEPS = 4  # at the start, in which the origin of a converted tensor is examined
 
 
@@ -37,6 +47,7 @@ class LossContext:
         inputs: The normalised inputs by name, as they were before the network saw them. In an
             unrolled step, their frames are the model's earlier outputs.
         step: The number of training steps so far.
+        unrolled_step: Which model step of the sample this is, from 0; see `NextStep.unroll`.
         training: False in validation.
         knows_valid: Whether the loss has asked for `valid`.
     """
@@ -52,6 +63,7 @@ class LossContext:
         self._device = self._data[self._target].device
         self.inputs = {name: t.clone() for name, t in self._data.items() if name != target}
         self.step = int(arrays[STEP][0]) if STEP in arrays else 0
+        self.unrolled_step = int(arrays[UNROLLED_STEP][0]) if UNROLLED_STEP in arrays else 0
         self.training = training
         self.knows_valid = False
 
@@ -73,6 +85,14 @@ class LossContext:
     def parameters(self) -> Mapping[str, Tensor]:
         """The simulation's parameters at the target's time, by name, in their own units."""
         return _Parameters(self)
+
+    @cached_property
+    def time(self) -> Tensor:
+        """The simulation's time [s] at the target. It is float64 if float32 would blur `dt`."""
+        unknown = "context.time is unknown: an earlier release stored these samples without it."
+        times = self._known(TIME, unknown)
+        is_blurred = bool((TIME_RESOLUTION * times.abs() > self._arrays[TIME_STEP]).any())
+        return self._per_sample(TIME, unknown, torch.float64 if is_blurred else None)
 
     @cached_property
     def dt(self) -> Tensor:
@@ -195,13 +215,13 @@ class LossContext:
                 "The loss needs the context of its samples, which these arrays lack. Pass all "
                 "arrays of a callback's samples or of a surrogate's examples."
             )
-        if self._arrays[name].isnan().any():
+        if name not in self._arrays or self._arrays[name].isnan().any():
             raise DataError(otherwise)
         return self._arrays[name]
 
-    def _per_sample(self, name: str, otherwise: str) -> Tensor:
+    def _per_sample(self, name: str, otherwise: str, dtype: torch.dtype | None = None) -> Tensor:
         target = self._data[self._target]
-        dtype = self._arrays.get(MEAN + self._target, target).dtype
+        dtype = dtype or self._arrays.get(MEAN + self._target, target).dtype
         values = self._known(name, otherwise).reshape(-1, *[1] * (target.ndim - 1))
         return values.to(dtype).to(self._device, non_blocking=True)
 

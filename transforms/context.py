@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from transforms.fields import Coarsen, Crop, Patch, _FieldStage, autoregressive_stage
-from workflow.context_arrays import HISTORY, PARAMETER, SPACING, TIME_STEP
+from workflow.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
+from workflow.off_grid import is_off_grid
 from workflow.protocols import Transform
 from workflow.types import Array, Frame
 from workflow.windows.steps import TARGET
@@ -17,7 +18,7 @@ from workflow.windows.steps import TARGET
 
 @dataclass(frozen=True, kw_only=True)
 class AddContext(_FieldStage):
-    """Add the time step, the cell size and the parameters; see `workflow.context_arrays`.
+    """Add the time and its step, the cell size and the parameters; see `workflow.context_arrays`.
 
     Attributes:
         history: Frames of the target at the start of the input.
@@ -44,10 +45,11 @@ class AddContext(_FieldStage):
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         targets = frame.targets
-        times_s = (targets.start_s, *targets.times_s) if targets else (math.nan, math.nan)
+        times_s = (targets.start_s, *targets.times_s) if targets else (math.nan, frame.time_s)
         steps = len(times_s) - 1
         parameters = targets.parameters if targets and steps > 1 else [frame.parameters]
         by_step = {
+            TIME: np.array(times_s[1:], np.float64)[:, None],
             TIME_STEP: np.diff(times_s)[:, None],
             SPACING: np.tile(self._spacing_m(frame), (steps, 1)),
             HISTORY: np.full((steps, 1), float(self.history)),
@@ -61,7 +63,7 @@ class AddContext(_FieldStage):
     def _spacing_m(self, frame: Frame) -> Array:
         """Return the cell size in array order, or NaN if a user's transform changed the grid."""
         domain = frame.box.domain
-        if domain is None or not domain.spacing_m:
+        if domain is None or not domain.spacing_m or is_off_grid(frame, TARGET):
             return np.full(1, np.nan)
         spacing_m = np.multiply(domain.spacing_m[::-1], self.coarsening, dtype=np.float64)
         if TARGET in frame.arrays and not self.cropped:

@@ -3,9 +3,9 @@
 They exist only if the model asks for a context. As arrays of samples and batches, they pass through
 replay, validation, votes and checkpoints like all others, but they are never normalised.
 
-    a sample has           TIME_STEP, SPACING, HISTORY, and PARAMETER + name
+    a sample has           TIME, TIME_STEP, SPACING, HISTORY, and PARAMETER + name
     normalisation adds     MEAN + array and STD + array, for one model step
-    a learner adds         STEP
+    a learner adds         STEP, and UNROLLED_STEP in a rollout
 
 In a sample, each is a float64 vector, after any axis of unrolled steps. NaN is an unknown value.
 
@@ -27,6 +27,7 @@ from workflow.types import Array
 from workflow.windows.steps import step_shapes
 
 PREFIX = "context:"
+TIME = f"{PREFIX}time"  # of the target; absent from the samples of earlier releases
 TIME_STEP = f"{PREFIX}dt"
 SPACING = f"{PREFIX}spacing"
 HISTORY = f"{PREFIX}history"  # frames of the target at the start of the input
@@ -34,6 +35,7 @@ PARAMETER = f"{PREFIX}parameter:"
 MEAN = f"{PREFIX}mean:"
 STD = f"{PREFIX}std:"
 STEP = f"{PREFIX}step"
+UNROLLED_STEP = f"{PREFIX}unrolled_step"
 SEEDS = f"{PREFIX}seeds"  # (samples, seeds): which nodes of the mesh a subgraph's first ones are
 EDGE_LENGTH = f"{PREFIX}edge_length"  # (samples, 1): the whole mesh's mean, normalised
 
@@ -56,8 +58,8 @@ def without_context(arrays: Mapping[str, T]) -> dict[str, T]:
 
 
 def with_parameters(sample: Mapping[str, Array], names: Iterable[str]) -> Mapping[str, Array]:
-    """Give a sample the parameters among `names` that it lacks, so that it can be stacked."""
-    absent = [name for name in names if name.startswith(PARAMETER) and name not in sample]
+    """Give a sample the time and parameters among `names` that it lacks, for stacking."""
+    absent = [name for name in names if name.startswith((PARAMETER, TIME)) and name not in sample]
     if not absent:
         return sample
     return {**sample, **dict.fromkeys(absent, np.full_like(sample[TIME_STEP], np.nan))}

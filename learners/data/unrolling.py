@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import VALID
-from workflow.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP
+from workflow.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP, UNROLLED_STEP
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, MESH, TARGET
 
@@ -60,6 +60,8 @@ class TrainingRollout:
         arrays[INPUT] = torch.cat([self._frames, self._given[step]], dim=1)
         if self._valid_start is not None:
             arrays[TARGET + VALID] = self._valid_start & arrays.get(TARGET + VALID, True)
+        if STEP in self._constant:
+            arrays[UNROLLED_STEP] = torch.full_like(self._constant[STEP], step)
         return arrays | self._constant
 
     def detach(self) -> None:
