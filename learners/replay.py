@@ -124,14 +124,13 @@ class Shard:
         self._clear()
 
     def _clear(self) -> None:
-        slots = self._recent_size + self._reservoir_size
-        self._keys: list[Key | None] = [None] * slots
+        self._keys: list[Key | None] = []  # this and the arrays by slot grow with the contents
         self._slots: dict[Key, int] = {}
-        self._about = np.zeros(slots, dtype=SAMPLE)
+        self._about = np.zeros(0, dtype=SAMPLE)
         self._recent: deque[int] = deque()  # slots, oldest first
-        self._reservoir = np.zeros(self._reservoir_size, dtype=np.intp)  # position -> slot
+        self._reservoir = np.zeros(0, dtype=np.intp)  # position -> slot
         self._taken = 0  # occupied reservoir positions
-        self._free = list(range(slots))[::-1]
+        self._free: list[int] = []  # slots that samples have left
         self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
         self._raw: dict[str, Array] = {}  # reused buffers for samples before normalisation
         self._seen = 0  # samples inserted so far
@@ -259,8 +258,19 @@ class Shard:
         except PayloadLost:
             return LOST
 
+    def _free_slot(self) -> int:
+        """Return the slot that was freed last, or else a new one."""
+        if self._free:
+            return self._free.pop()
+        slot = len(self._keys)
+        self._keys.append(None)
+        if slot == len(self._about):
+            self._about = np.concatenate([self._about, np.zeros(slot + 1, SAMPLE)])
+            self._reservoir = np.pad(self._reservoir, (0, slot + 1))
+        return slot
+
     def _take(self, sample: Sample) -> None:
-        slot = self._free.pop()
+        slot = self._free_slot()
         assert self._store is not None
         self._store.put(slot, with_parameters(sample.arrays, self._store.shapes))
         stream, iteration, box = sample.key
@@ -273,7 +283,7 @@ class Shard:
     def _make_store(
         self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array]
     ) -> SampleStore | ReferenceStore:
-        """Return storage for the shard's full capacity of samples like `example`."""
+        """Return storage for samples like `example`."""
         if self._ragged:
             return ReferenceStore(shapes, ragged=True)
         pieces = stored.pieces_in(example[name] for name in shapes)
@@ -501,7 +511,7 @@ class Shard:
                 f"{reservoir}. Resume with the buffer sizes that it was written with."
             )
         self._clear()
-        slots = [self._free.pop() for _ in range(held)]
+        slots = [self._free_slot() for _ in range(held)]
         self._store = None
         for i, slot in enumerate(slots):
             arrays = joined[i] if joined else {name: a[i] for name, a in data.items()}

@@ -14,10 +14,14 @@ from workflow import stored
 from workflow.ragged import join
 from workflow.types import Array
 
+FIRST_BYTES = 2**28  # of address space that a store without a limit reserves at first
+FIRST_SLOTS = 2**20
+
 
 class SampleStore:
-    """Arrays by name and slot. The first slots use memory, committed as they fill.
+    """Arrays by name and slot. The first slots use memory, and the others use disk.
 
+    Room is reserved in steps that double it, and memory is committed only as it fills.
     An array is stored as float32 until a sample has it as float64.
 
     Args:
@@ -36,7 +40,11 @@ class SampleStore:
         folder: Path | None,
     ) -> None:
         self.shapes = dict(shapes)
-        self._slots = slots
+        self._capacity = slots
+        self._slots = min(slots, FIRST_SLOTS)  # that are reserved
+        if limit is None:
+            sample_bytes = max(1, 4 * sum(map(math.prod, shapes.values())))
+            self._slots = min(self._slots, 1 + FIRST_BYTES // sample_bytes)
         self._limit = limit
         self._folder = folder
         self._used: set[int] = set()
@@ -63,8 +71,9 @@ class SampleStore:
 
     def put(self, slot: int, arrays: Mapping[str, Array]) -> None:
         """Copy a sample's arrays into a slot."""
-        if any(arrays[n].dtype == np.float64 != held.dtype for n, held in self._memory.items()):
-            self._widen(arrays)
+        widens = any(arrays[n].dtype == np.float64 != a.dtype for n, a in self._memory.items())
+        if widens or slot >= self._slots:
+            self._move(slot, arrays)
         self._used.add(slot)
         for name, held in self._memory.items():
             if slot < self._near:
@@ -74,9 +83,11 @@ class SampleStore:
                     np.array(arrays[name], held.dtype, order="C")
                 )
 
-    def _widen(self, arrays: Mapping[str, Array]) -> None:
-        """Move all samples to storage with the precision of `arrays`."""
+    def _move(self, new: int, arrays: Mapping[str, Array]) -> None:
+        """Move all samples to storage that has the slot `new` and the precision of `arrays`."""
         old = copy.copy(self)  # its files stay open when their folders are replaced
+        if new >= self._slots:
+            self._slots = min(self._capacity, 2 * new)
         self._allocate(
             {
                 name: np.dtype(np.float64) if arrays[name].dtype == np.float64 else held.dtype
