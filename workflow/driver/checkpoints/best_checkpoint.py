@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from workflow.driver.context import RunContext
-from workflow.errors import CheckpointError
+from workflow.errors import CheckpointError, ConfigError
 from workflow.plugins import suggest_name
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import BEST, REGULAR_BEST, checkpoint_path, read_checkpoint
@@ -146,7 +146,11 @@ class BestCheckpoint:
         return new, best
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
-        """Return the ranking after a completed `request`, without adopting it."""
+        """Return the ranking after a completed `request`, without adopting it.
+
+        Raises:
+            ConfigError: Neither the loss nor a callback has the criterion.
+        """
         old = self.ranking
         try:
             results = {
@@ -159,6 +163,8 @@ class BestCheckpoint:
         criterion = self._criterion or "total"
         numbers = _numbers(results, "new")
         if criterion not in numbers:
+            if not self._is_measured and not self._may_come_later(results):
+                raise unknown_criterion(criterion, numbers)
             log.warning(
                 "validation.criterion: step %d has no number '%s', so it is not ranked.%s",
                 *(step, criterion, suggest_name(criterion, numbers)),
@@ -175,6 +181,13 @@ class BestCheckpoint:
         loss = best if math.isfinite(best) else old.loss
         return ranking(step=old.step, loss=loss, stale=old.stale + 1)
 
+    def _may_come_later(self, results: Mapping[str, Any]) -> bool:
+        """Return whether a callback has failed, or none has returned a number."""
+        if not self._run.config.callbacks:
+            return False
+        returned = results.get("new numbers")
+        return returned is None or bool(returned.errors) or not returned.numbers
+
     def adopt(
         self,
         ranking: Ranking | None,
@@ -188,6 +201,15 @@ class BestCheckpoint:
         if ranking and ranking.step == step:
             self._moments = moments
             self._state = _for_validation(state)
+
+
+def unknown_criterion(criterion: str, numbers: Iterable[str]) -> ConfigError:
+    """Return the error for a `validation.criterion` that is not among the numbers."""
+    return ConfigError(
+        f"validation.criterion: no loss term or callback has the number '{criterion}'."
+        f"{suggest_name(criterion, numbers)} A callback that lacks it at some steps must return "
+        "NaN for it there."
+    )
 
 
 def _numbers(results: Mapping[str, Any], weights: str) -> dict[str, float]:

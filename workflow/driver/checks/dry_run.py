@@ -16,6 +16,7 @@ import numpy as np
 
 from workflow import plugins, ragged, streams
 from workflow.context_arrays import without_context
+from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
@@ -272,6 +273,17 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
         return sampler(arrays, moments, np.random.default_rng(plan.config.seed))
 
 
+def _check_criterion(plan: Plan, losses: Any) -> None:
+    """Refuse a misspelt criterion, if the terms of this validation are all that it can name."""
+    criterion = plan.config.validation.criterion
+    windows = chains.time_windows(plan.chain)
+    is_typical = windows is None or windows.validation_length == windows.length
+    if criterion and is_typical and not plan.config.callbacks:
+        terms = losses["losses"]["check"]
+        if criterion not in terms:
+            raise unknown_criterion(criterion, terms)
+
+
 def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) -> Batch:
     batch_size = plan.config.replay.batch_size
     count = batch_size if on_gpu else min(BATCH_SIZE, batch_size)
@@ -304,7 +316,8 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) ->
         learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
         state = learner.state()
     with _stage("validation"):
-        learner.evaluate_windows({"check": arrays}, state)
+        losses = learner.evaluate_windows({"check": arrays}, state)
+    _check_criterion(plan, losses)
     sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
     sizes.shapes = {name: array.shape for name, array in sample.arrays.items()}
     if plan.sampler is not None:

@@ -247,8 +247,9 @@ class Peak:
         if sum(self.parts.values()) + self.batch > self.node:
             raise ConfigError(
                 f"The run does not fit into memory; {self}. Lower replay.batch_size, "
-                "learners.count or replay.memory_mb, or divide the boxes with source.tiles. For "
-                "a run on other machines, set cluster.address or use `billow submit`."
+                "replay.reservoir, learners.count or replay.memory_mb, or divide the boxes with "
+                "source.tiles. For a run on other machines, set cluster.address or use "
+                "`billow submit`."
             )
 
 
@@ -272,7 +273,8 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     # Overlapping time windows share their frames, unless a later transform copies them.
     windows = chains.time_windows(plan.chain)
     sharing = windows.length if windows and not chains.after_window(plan.chain) else 1
-    read_per_iteration = boxes * sizes.read_bytes
+    # Random values stand in for the sample of a simulation that is too large to try.
+    read_per_iteration = boxes * sizes.read_bytes or iteration_bytes(plan) or 0
     new_per_iteration = boxes * sample / sharing
 
     model = STATES * sizes.state_bytes + GRADIENTS * sizes.gradient_bytes
