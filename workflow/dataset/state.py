@@ -24,7 +24,7 @@ from workflow.driver.checkpoints.snapshot import (
 )
 from workflow.driver.context import DataContext
 from workflow.driver.planning.plan import Plan
-from workflow.errors import BillowError, CheckpointError
+from workflow.errors import BillowError, CheckpointError, ConfigError
 from workflow.runtime.executor import ItemFetcher
 from workflow.state.checkpoint import FOLDER, ResumeState, list_checkpoints, write_checkpoint
 from workflow.types import Array
@@ -193,6 +193,10 @@ def read_state(plan: Plan, state: Mapping[str, Any]) -> resume.LoadedCheckpoint:
             "is now in that folder."
         )
     resume.check_continuable(plan, saved)
+    if resume.has_unfit_samples(plan, saved):
+        raise ConfigError(
+            f"{saved.path} has samples of another NextStep.unroll. Start a new dataset for it."
+        )
     # Files are sorted by name, but a batch lists its arrays in the order of the transforms.
     arrays = {name: saved.rest.arrays[name] for name in saved.rest.plain["order"]}
     saved = replace(saved, rest=replace(saved.rest, arrays=arrays))

@@ -90,7 +90,7 @@ class BaseRun(ABC):
         plan = self.plan = plan if saved is None else resume.as_begun(plan, saved.facts)
         self.folder = folder
         self.inline = inline
-        self._saved = saved
+        self._saved = None if saved is None else resume.as_continued(plan, saved)
         self.config = plan.config
         self.began = time.time()
         replay = self.config.replay
@@ -300,7 +300,12 @@ class BaseRun(ABC):
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
             on_insert=self.validator.trained.add,
             capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
-            checkpointed=partial(resume.newest_replay_state, executor, self.folder),
+            checkpointed=partial(
+                resume.newest_replay_state,
+                executor,
+                self.folder,
+                is_unfit=partial(resume.has_unfit_samples, plan),
+            ),
             groups=groups,
         )
         self.feed.moments = plan.moments

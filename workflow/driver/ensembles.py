@@ -19,7 +19,7 @@ def rewind(config: Config, folder: Path, saved: LoadedCheckpoint | None) -> None
     """Make a resumed ensemble continue after the last iteration that the checkpoint covers."""
     if config.source.ensemble is None or saved is None:
         return
-    after = saved.position[1]
+    after = -1 if saved.unfit_samples else saved.position[1]
     if len(read_history(folder).owners) <= after:
         raise CheckpointError(
             f"{journal_path(folder)} is missing or ends before the checkpoint, so the progress of "

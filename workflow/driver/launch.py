@@ -10,8 +10,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from workflow.compat.stored_text import keep_stored_text
 from workflow.config.loader import Config, load_config
-from workflow.driver.checkpoints import continuation
+from workflow.driver.checkpoints import continuation, curriculum
 from workflow.driver.checkpoints.resume import (
     LoadedCheckpoint,
     check_compatible,
@@ -97,10 +98,16 @@ def load_plan(config: ConfigLike, *overrides: str) -> Plan:
 
 
 @contextmanager
-def _planned(config: ConfigLike, *overrides: str, inline: bool) -> Iterator[Plan]:
+def _planned(
+    config: ConfigLike, *overrides: str, inline: bool, saved: LoadedCheckpoint | None = None
+) -> Iterator[Plan]:
     """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
     loaded = load_config(config, *overrides)
     with nullcontext() if inline else fork_server.for_learners(loaded):
+        if saved is not None:
+            keep_stored_text([loaded.learners.model, loaded.transforms.chain], saved.facts["kept"])
+        if saved is not None and any("unroll" in override for override in overrides):
+            loaded = curriculum.with_adapted_validation(loaded, load_config(config))
         built = _plan_of(loaded, config)
         check_loggers(built.config)
         with nullcontext() if inline else fork_server.for_readers(loaded):  # while Ray starts
@@ -130,7 +137,7 @@ def launch(
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
     known = set(list_checkpoints(saved.home)) if saved else set()
     as_trained = layout_overrides(saved.facts) if saved else []
-    with _planned(config, *overrides, *as_trained, inline=inline) as built:
+    with _planned(config, *overrides, *as_trained, inline=inline, saved=saved) as built:
         place = None if out is None else Path(out).expanduser()
         if saved is None:
             folder = make_run_folder(place, built.config.name)

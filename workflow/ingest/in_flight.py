@@ -674,3 +674,15 @@ class InFlight:
             self._held_out.load_state(position["held_out"])
         self.read_s = position["read_s"]
         self.compute_s = position["compute_s"]
+
+    def start_other_windows(self, *, rereads: bool) -> None:
+        """After `resume`, prepare for time windows of another length.
+
+        Args:
+            rereads: Whether the source starts again from its first iteration.
+        """
+        self._held_out.thin()
+        if self.ordered is not None:
+            self.ordered.windows.forget_outputs()
+        if rereads:
+            self.earlier = 0

@@ -101,6 +101,16 @@ class HeldOutSelector:
         self._seen += 1
         return iteration in self._chosen
 
+    def thin(self) -> None:
+        """Release chosen iterations for training, until the rest are `every` apart."""
+        chosen = Progressions()
+        last = -self.every
+        for ordinal, iteration in enumerate(sorted(self.known)):
+            if iteration in self._chosen and ordinal - last >= self.every:
+                chosen.add(iteration)
+                last = ordinal
+        self._chosen = chosen
+
     def state(self, *, ahead: int) -> dict[str, Any]:
         """Return checkpoint state, not counting the last `ahead` iterations, which are reread."""
         return {"seen": self._seen - ahead, "chosen": sorted(self._chosen)}

@@ -23,7 +23,7 @@ class CatchUp:
     def __init__(self, run: RunContext, saved: resume.LoadedCheckpoint) -> None:
         self._run = run
         self._step = saved.facts["step"]
-        self._rereads = not resume.is_external_live_stream(run.plan)
+        self._rereads = not (resume.is_external_live_stream(run.plan) or saved.unfit_samples)
         events = read_journal(run.journal.path)
         skipped = (event["step"] for event in events if event["event"] == "reduce/skipped")
         self._skipped = {step for step in skipped if run.training.steps <= step < self._step}

@@ -61,6 +61,8 @@ def ended_summary(plan: Plan, saved: resume.LoadedCheckpoint) -> dict[str, Any] 
         return None
     if saved.facts["step"] != summary.get("training_steps"):
         return None
+    if resume.has_unfit_samples(plan, saved):
+        return None
     before, now = load_config(saved.home / "config.yaml"), plan.config
     if now.limits.steps_after_end > before.limits.steps_after_end:
         return None

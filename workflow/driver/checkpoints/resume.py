@@ -5,6 +5,7 @@ both cases the iterations that the checkpoint covers are skipped. An external li
 as a new restart generation, and what it sent after the checkpoint is counted as lost.
 
 An incomplete checkpoint supplies the weights, and the last complete one the rest. See `catch_up`.
+For a resume that changes `unroll`, see `curriculum`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import dataclasses
 import json
 import logging
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +25,7 @@ from typing import Any
 from workflow import plugins, ragged, stored
 from workflow.compat import canonical_specs
 from workflow.config.aliases import current_path, old_key
+from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.context import DataContext, RunContext
 from workflow.driver.folder import make_run_folder
@@ -47,6 +49,7 @@ from workflow.state.checkpoint import (
     decode_json,
     list_checkpoints,
     read_checkpoint,
+    read_metadata,
     read_newest_valid,
     read_resume_state,
     resume_base,
@@ -85,6 +88,7 @@ FORMER = (
 )
 RULES = "rules"  # key of the fixed settings; see `Plan.rules`
 FLOOR = "transforms.normaliser.floor"
+SAMPLES = ("replay/", "batches/", "held_out/data/")  # prefixes of a checkpoint's arrays
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +102,7 @@ class LoadedCheckpoint:
         facts: Metadata, including the training step and the settings that must not change.
         rest: Replay buffers, ledger, stream position and the other state needed to resume.
         base: The checkpoint that supplied `rest`, if this one is incomplete and has a predecessor.
+        unfit_samples: Whether the resumed run has another `unroll` than the samples of `rest`.
     """
 
     path: Path
@@ -106,6 +111,7 @@ class LoadedCheckpoint:
     facts: Mapping[str, Any]
     rest: ResumeState
     base: Path | None = None
+    unfit_samples: bool = False
 
     @property
     def home(self) -> Path:
@@ -304,6 +310,20 @@ def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
     return dataclasses.replace(plan, contract=stored_contract(facts))
 
 
+def has_unfit_samples(plan: Plan, saved: LoadedCheckpoint) -> bool:
+    """Return whether a checkpoint's samples have another number of steps than the plan's."""
+    facts = read_metadata(saved.base) if saved.base else saved.facts
+    return curriculum.changes_samples(plan.config, facts)
+
+
+def as_continued(plan: Plan, saved: LoadedCheckpoint) -> LoadedCheckpoint:
+    """Return a compatible checkpoint as a plan uses it."""
+    if not has_unfit_samples(plan, saved):
+        return saved
+    facts = curriculum.with_new_patience(saved.facts)
+    return dataclasses.replace(saved, facts=facts, unfit_samples=True)
+
+
 def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     """Check that a plan can resume from a checkpoint.
 
@@ -324,6 +344,9 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
     free |= {"reducer.count"} - now.keys()
+    ensemble = plan.config.source.ensemble
+    if not (ensemble and ensemble.is_steered and has_unfit_samples(plan, saved)):
+        free |= curriculum.free_keys(now)  # a steered design would not draw its members again
     stages = {f"transforms.chain.{i}": stage for i, stage in enumerate(plan.chain)}
     others = {"transforms.normaliser": plan.normaliser, "learners.model": plan.model}
     for where, plugin in (stages | others | {"reducer.compression": plan.compression}).items():
@@ -390,8 +413,8 @@ def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) -> int:
-    """Return the initial generation: the checkpoint's, or a new one for an external live stream."""
-    if saved is None or not is_external_live_stream(plan):
+    """Return the initial generation: the checkpoint's, or a new one if it cannot be continued."""
+    if saved is None or not (is_external_live_stream(plan) or saved.unfit_samples):
         return 1 if saved is None else saved.position[0]
     plain = saved.rest.plain
     streams = decode_json(saved.rest.arrays["ledger/streams"]) if saved.rest.arrays else []
@@ -416,7 +439,7 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
         run.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
     if saved.complete:
         run.training.reducers.load_state(partial(arrays_with_prefix, saved))
-    elif is_external_live_stream(run.plan):
+    elif is_external_live_stream(run.plan) or saved.unfit_samples:
         run.feed.moments = saved.moments
     elif saved.base is not None:  # the data since then is read and measured again
         run.feed.moments = read_checkpoint(saved.base)[1]
@@ -425,7 +448,10 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
 
 def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     """Load everything but the state of the learners and reducers."""
-    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(saved.rest.arrays))
+    arrays = saved.rest.arrays
+    if saved.unfit_samples:
+        arrays = {name: a for name, a in arrays.items() if not name.startswith(SAMPLES)}
+    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(arrays))
     saved = dataclasses.replace(saved, rest=loaded)
     plain = saved.rest.plain
     position = saved.rest.plain["position"]
@@ -437,14 +463,9 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
     if is_external_live_stream(run.plan):
         drop_unfinished_boxes(run, saved, ahead)
-    run.validator.load_state(arrays_with_prefix(saved, "held_out"))
     run.feed.moments = saved.moments
-    batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
-    run.feed.load_state(
-        plain["feed"],
-        {name: batch_from_arrays(arrays, run.plan.normaliser) for name, arrays in batches.items()},
-        [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
-    )
+    if not saved.unfit_samples:
+        _restore_samples(run, saved)
     run.training.load_state(plain["training"])
     run.ingest.in_flight.resume(position, history=chains.history_length(run.plan.chain))
     if (ordered := run.ingest.in_flight.ordered) is not None:
@@ -453,7 +474,32 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
     run.restarts.earlier = plain["restarts"]
     run.damaged_frames = plain.get("damaged_frames", 0)
-    _discard_damaged(run, saved)
+    if saved.unfit_samples:
+        _start_without_samples(run, saved)
+    else:
+        _discard_damaged(run, saved)
+
+
+def _restore_samples(run: DataContext, saved: LoadedCheckpoint) -> None:
+    run.validator.load_state(arrays_with_prefix(saved, "held_out"))
+    batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
+    run.feed.load_state(
+        saved.rest.plain["feed"],
+        {name: batch_from_arrays(arrays, run.plan.normaliser) for name, arrays in batches.items()},
+        [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
+    )
+
+
+def _start_without_samples(run: DataContext, saved: LoadedCheckpoint) -> None:
+    is_live = is_external_live_stream(run.plan)
+    log.warning(
+        "NextStep's unroll has changed, so replay and the validation set are filled again from %s. "
+        "The losses from step %d on are over another number of steps.",
+        *("the next outputs" if is_live else "the start of the source", saved.facts["step"]),
+    )
+    run.validator.load_without_samples(arrays_with_prefix(saved, "held_out"))
+    run.feed.load_without_samples(saved.rest.plain["feed"], run.training.steps)
+    run.ingest.in_flight.start_other_windows(rereads=not is_live)
 
 
 def _discard_damaged(run: DataContext, saved: LoadedCheckpoint) -> None:
@@ -554,7 +600,13 @@ def stream_position(key: Key) -> tuple[int, int]:
     return stream_generation(key.stream), key.iteration
 
 
-def newest_replay_state(executor: Executor, folder: Path, parts: Sequence[int]) -> dict[str, Array]:
+def newest_replay_state(
+    executor: Executor,
+    folder: Path,
+    parts: Sequence[int],
+    *,
+    is_unfit: Callable[[LoadedCheckpoint], bool] = lambda saved: False,
+) -> dict[str, Array]:
     """Return a replay server's state in the newest checkpoint that has all of it, or {} if none."""
     for path in list_checkpoints(folder):
         try:
@@ -562,6 +614,8 @@ def newest_replay_state(executor: Executor, folder: Path, parts: Sequence[int]) 
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
             continue
+        if is_unfit(saved):
+            break
         state = with_prefixes({part: arrays_with_prefix(saved, f"replay/{part}") for part in parts})
         state = ShardIO(executor).load(state, shard=parts[0])
         if not _count_lost(stored.pieces_in(state.values())):

@@ -544,6 +544,12 @@ class BatchScheduler:
             server.rewound = state.get("rewound", False)
             self._requests.by_reference |= stored.any_stored(contents)
 
+    def load_without_samples(self, state: Mapping[str, Any], step: int) -> None:
+        """Let an unused scheduler continue at a step, with empty shards."""
+        self.pacing.load_state(state["pacing"])
+        self.pacing.start_again()
+        self.skip_to(step)
+
 
 def _exists(fetch: ItemFetcher, payload: Any) -> bool:
     """Return whether a micro-batch and all of its frames still exist."""

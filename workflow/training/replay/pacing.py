@@ -104,6 +104,13 @@ class Pacing:
             else:
                 self._more += int(earlier / self.parts)
 
+    def start_again(self) -> None:
+        """Keep only the count of samples. No step is due until the shards have been filled anew."""
+        self.per_shard = [0] * self.parts
+        self.extra = self.after_end = self._more = 0
+        self._spare = 0.0
+        self._start = None
+
     @property
     def warm(self) -> bool:
         return self._start is not None

@@ -359,3 +359,9 @@ class Validator:
             if name.startswith(UNIT_MOMENTS)
         }
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
+
+    def load_without_samples(self, state: Mapping[str, Array]) -> None:
+        """Restore a saved state, except for the windows and their losses."""
+        self._requested = self._completed = int(state["held"])
+        self._units = int(state.get("units", 0))
+        self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
