@@ -9,15 +9,16 @@ The file is in safetensors format and holds the exact weights, the normalisation
 validation samples and a JSON header. It can be read from any language and contains no code; the
 model plug-in rebuilds the network.
 
-`load` also reads the compressed and ONNX files that `learners.deploy` writes.
+`load` also reads run folders, and the compressed and ONNX files that `learners.deploy` writes.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import json
+import logging
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -51,6 +52,7 @@ from learners.state.snapshots import with_weights
 from learners.supervised import Supervised
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs
+from workflow.compat.stored_text import keep_stored_text
 from workflow.context_arrays import context_of, statistics, without_context
 from workflow.contract import DataContract
 from workflow.digests import digest_of_weights
@@ -66,6 +68,7 @@ from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
+    list_checkpoints,
     read_checkpoint,
     read_newest_valid,
     read_samples,
@@ -79,6 +82,8 @@ from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.windows.rollout import latest_frame, masked_like
 from workflow.windows.steps import INPUT, TARGET, single_step
+
+log = logging.getLogger(__name__)
 
 FORMAT = "billow surrogate 1"
 FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
@@ -102,6 +107,7 @@ class Surrogate:
         examples: Validation samples as arrays of shape (samples, ...); may be empty.
         normaliser: The run's normaliser, or None.
         moments: The normaliser's statistics.
+        follower: Loads the later checkpoints, if the model came from a run folder.
     """
 
     model: Any
@@ -110,6 +116,48 @@ class Surrogate:
     examples: Mapping[str, Array] = field(repr=False)
     normaliser: Any
     moments: Mapping[str, Array] = field(repr=False)
+    follower: RunFollower | None = field(default=None, repr=False, compare=False)
+
+    def __call__(self, *inputs: Any) -> Any:
+        """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
+
+        NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Several
+        results are a tuple. One dict of arrays gives a dict, as in `predict`.
+        """
+        if len(inputs) == 1 and isinstance(inputs[0], Mapping):
+            return self.predict(inputs[0])
+        if any(isinstance(value, Tensor) for value in inputs):
+            device = next(self.network.parameters()).device
+            return self._module(*(torch.as_tensor(value, device=device) for value in inputs))
+        names = self._input_names()
+        if len(inputs) != len(names):
+            raise DataError(f"The model takes the arrays {list(names)}, got {len(inputs)}.")
+        first, *others = self.predict(dict(zip(names, inputs, strict=True))).values()
+        return (first, *others) if others else first
+
+    def _input_names(self) -> Sequence[str]:
+        return ModelAttributes(self.model).inputs or self._module.inputs
+
+    @cached_property
+    def _module(self) -> Any:
+        return self.module()
+
+    def module(self) -> nn.Module:
+        """Return the model as a differentiable module whose tensors have the units of the samples.
+
+        It takes one tensor (samples, ...) for each of the model's `inputs`, and shares its
+        parameters with `network`.
+
+        Raises:
+            DataError: The model has `collate`, or no `predict`.
+            ConfigError: The normaliser does more than shift and scale.
+        """
+        module: nn.Module = resolve_name(f"{DEPLOY}.physical:as_module")(self)
+        return module
+
+    def latest(self) -> Surrogate:
+        """Return the model that its run folder has by now, or this one if there is no other."""
+        return self if self.follower is None else self.follower.latest()
 
     def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
         """Return the mean loss terms of arrays (samples, ...), without random draws."""
@@ -499,17 +547,54 @@ def require_onnx(*more: str) -> None:
 
 
 def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
-    """Load a file written by `billow export`, and warn if it no longer computes what it did.
+    """Load a trained model, and warn if it no longer computes what it did.
 
     Args:
-        path: The safetensors or ONNX file.
+        path: A safetensors or ONNX file of `billow export`, a checkpoint, or a run folder. The run
+            may still be training; see `Surrogate.latest`.
         trust: Top-level packages, besides Billow's own, whose plug-ins the file may name. Loading
             runs their code, so list only packages that you trust.
 
     Raises:
-        CheckpointError: The file is not a valid export or names an untrusted plug-in.
+        CheckpointError: The file is not a valid export, the folder has no checkpoint yet, or
+            either names an untrusted plug-in.
     """
+    if Path(path).is_dir():
+        return RunFollower(Path(path).absolute(), trust).latest()
     return load_checked(path, trust, verify)
+
+
+class RunFollower:
+    """Loads the checkpoint of a folder that `export` would use, again after each new one."""
+
+    def __init__(self, place: Path, trust: str | tuple[str, ...]) -> None:
+        self._place = place
+        self._trust = trust
+        self._seen = list_checkpoints(place)[:1]
+        self._model = self._load()
+
+    def latest(self) -> Surrogate:
+        """Return the current model. A checkpoint that cannot be read leaves the earlier one."""
+        newest = list_checkpoints(self._place)[:1]
+        if newest != self._seen:
+            self._seen = newest
+            try:
+                self._model = self._load()
+            except (CheckpointError, OSError) as e:
+                log.warning("Keeping the weights of step %s: %s", self._model.about["step"], e)
+        return self._model
+
+    def _load(self) -> Surrogate:
+        with _trusting(self._place, self._trust):
+            checkpoint, arrays, about = contents(self._place)
+            model = assemble(arrays, about, where=str(checkpoint))
+        verify(model.model, model.network, about, checkpoint)
+        return replace(model, follower=self)
+
+
+def _trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContextManager[None]:
+    packages = (trust,) if isinstance(trust, str) else tuple(trust)
+    return plugins.guarded(partial(trusted.load_trusted, str(path), packages))
 
 
 def load_checked(
@@ -517,10 +602,9 @@ def load_checked(
 ) -> Surrogate:
     """Like `load`, with another function in place of the self-check's `verify`."""
     arrays, about, graph = _read(Path(path))
-    packages = (trust,) if isinstance(trust, str) else tuple(trust)
 
     def guarded(make: Callable[..., T], *arguments: Any) -> T:
-        with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
+        with _trusting(path, trust):
             return make(*arguments, where=str(path))
 
     def build() -> Surrogate:
@@ -594,13 +678,14 @@ def build_header(
 ) -> dict[str, Any]:
     """Return `Surrogate.about` from a checkpoint's metadata, without what it says of the source."""
     kept = canonical_specs(facts["kept"])
+    keep_stored_text(kept, kept)
     model = plugins.build(kept["learners.model"], "learners.model")
     chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
     units: dict[str, str] = {}
     for stage in chain:
         if supports(stage, DescribesUnits):
             units.update(stage.units())
-    window = plugins.load("transforms.fields:autoregressive_stage", "export")(chain)
+    window = resolve_name("transforms.fields:autoregressive_stage")(chain)
     return {
         **({"history": window.history} if window else {}),
         "model": kept["learners.model"],
@@ -649,7 +734,8 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
         if start.startswith(b"PK\x03\x04"):
             raise CheckpointError(
                 f"{path} cannot be read as a `billow export` file: it seems to be from torch.save. "
-                "To train from its weights, name it in learners.model.init_from."
+                "To train from its weights, name it in learners.model.init_from. Load a "
+                "TorchScript export with torch.jit.load."
             )
         if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
             require_onnx()
@@ -668,6 +754,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
         )
     try:
         about = canonical_specs(json.loads(header["about"]))
+        keep_stored_text(about, about)
         required = ("model", "normaliser", *(("onnx", "arrays") if graph else ()))
         return arrays, {**about, **{name: about[name] for name in required}}, graph
     except (ValueError, LookupError, TypeError, RecursionError) as e:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
 from learners import surrogate as files
+from learners.deploy import torchscript
+from learners.deploy.agreement import check, free_grids
 from learners.deploy.encodings import Encoded, Encoding, with_encoded
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Batch, Version, compare, run_torch
 from learners.deploy.methods import NOISE, choose_methods, noise_size
@@ -39,6 +41,8 @@ BATCH_SAMPLES, BATCH_VALUES = 32, 2**17
 MAX_ONNX_BYTES = 2**31 - 2**24  # protobuf's limit, less room for the graph
 KERNEL_TOLERANCE = 0.25  # integer kernels also round activations; the table shows the effect
 NOTED_RISE = 0.02  # a larger relative rise of an error is pointed out
+
+T = TypeVar("T")
 
 
 class Exporter:
@@ -76,11 +80,12 @@ class Exporter:
         self._replayed, self._held_out = (_stack(some, dtypes) for some in (replayed, held_out))
         self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
         self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
+        self._script: torchscript.Script | None = None
         self._parts: list[Part] = []
         self._calibration: Sequence[Batch] = ()
         self.initial: dict[str, Encoded] = {}
         self.notes: list[str] = []
-        self._plain = options.format != "onnx" and not (options.encodes or options.skip_blocks)
+        self._plain = options.format == "safetensors" and not options.compresses
         if not self._plain:
             with one_thread():
                 self._prepare()
@@ -120,6 +125,8 @@ class Exporter:
                 self._parts = partition(surrogate, batches[0], list(self.initial), options.parts)
                 self._calibration = within_memory(surrogate, batches, self._parts)
             self._note_coverage(surrogate)
+        if options.format == "torchscript":
+            self._script = self._capture(torchscript.capture, surrogate, methods, samples)
         if options.format == "onnx":
             files.require_onnx("onnxscript")
             if not methods:
@@ -131,20 +138,33 @@ class Exporter:
                 raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
             whole = [self._assemble(*self._original)] if options.skip_blocks else []
             inputs = self._with_noise(surrogate, samples)
+            from learners.deploy.onnx_graph import capture
+
             self._graphs = [
-                self._capture(version, methods, inputs) for version in (*whole, surrogate)
+                self._capture(capture, version, methods, inputs) for version in (*whole, surrogate)
             ]
 
-    def _capture(self, surrogate: files.Surrogate, methods: Sequence[str], inputs: Batch) -> Graph:
-        """Capture the graph. A model trained on patches is meant for whole boxes of any size."""
-        from learners.deploy.onnx_graph import capture
-
-        if any(spec["use"].endswith(":Patch") for spec in self._about.get("transforms", ())):
-            try:
-                return capture(surrogate, methods, inputs, any_grid=True)
-            except ConfigError as e:
+    def _capture(
+        self,
+        capture: Callable[..., T],
+        surrogate: files.Surrogate,
+        methods: Sequence[str],
+        inputs: Batch,
+    ) -> T:
+        """Capture the graph, for any grid if the network itself accepts others."""
+        if not (fields := free_grids(surrogate, methods, inputs)):
+            return capture(surrogate, methods, inputs)
+        try:
+            return capture(surrogate, methods, inputs, any_grid=fields)
+        except ConfigError as e:
+            fixed = capture(surrogate, methods, inputs)
+            uses = (spec["use"] for spec in self._about.get("transforms", ()))
+            if any(use.endswith(":Patch") for use in uses):
                 self.notes.append(f"Warning: the graph takes only patches, not whole boxes. {e}")
-        return capture(surrogate, methods, inputs)
+            else:
+                reason = str(e).partition(". ")[0]
+                self.notes.append(f"The graph takes only the grid of the training. {reason}.")
+            return fixed
 
     def _note_coverage(self, surrogate: files.Surrogate) -> None:
         sizes = {name: weight.numel() for name, weight in surrogate.network.named_parameters()}
@@ -186,7 +206,9 @@ class Exporter:
             file = made.pop("original")
             files.write_file(out, file.content)
         else:
-            file = _File(self._arrays, self._with_own_check(encoded), graph, encoded)
+            file = _File(
+                self._arrays, self._with_own_check(encoded), graph or self._script, encoded
+            )
         made["exported"] = file
         table = {SIZE: {name: float(len(version.content)) for name, version in made.items()}}
         try:
@@ -225,14 +247,12 @@ class Exporter:
         exported = versions["exported"]
         samples = self._with_noise(exported.surrogate, self._held_out or self._replayed)
         if self._graphs and self.initial:
-            from learners.deploy.onnx_graph import check
-
             check(self._graphs[-1], exported.run, exported.surrogate, samples, KERNEL_TOLERANCE)
         batches = _batches(samples)
         return compare(versions, batches[0], batches if self._held_out else [])
 
     def _note_costs(self, table: Mapping[str, Mapping[str, float]]) -> None:
-        compressed = self._options.encodes or self._options.skip_blocks
+        compressed = self._options.compresses
         for label, row in table.items():
             before, after = row["original"], row["exported"]
             if label.startswith((ERROR, LOSS)) and not after - before <= NOTED_RISE * abs(before):
@@ -244,7 +264,7 @@ class Exporter:
 
     def _assemble(self, arrays: Mapping[str, Array], about: Mapping[str, Any]) -> files.Surrogate:
         surrogate = files.assemble(arrays, about, cpu=True)
-        if self._options.format != "onnx":
+        if self._options.format == "safetensors":
             return surrogate
         return dataclasses.replace(surrogate, model=_without_autocast(surrogate.model))
 
@@ -266,7 +286,7 @@ class _File:
         self,
         arrays: Mapping[str, Array],
         about: Mapping[str, Any],
-        graph: Graph | None,
+        graph: Graph | torchscript.Script | None,
         encoded: Mapping[str, Encoded],
     ) -> None:
         self.arrays, self.about, self.graph = with_encoded(arrays, encoded), dict(about), graph
@@ -275,6 +295,10 @@ class _File:
             self.about["encoded"] = listed
         if graph is None:
             self.content = files.serialise(self.arrays, self.about)
+            return
+        if isinstance(graph, torchscript.Script):
+            self.about["torchscript"] = {"inputs": graph.inputs, "outputs": graph.outputs}
+            self.content = graph.serialise(self.about)
             return
         from learners.deploy import onnx_file, onnx_kernels
 

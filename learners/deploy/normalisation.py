@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from learners.surrogate import Surrogate
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
 CLIP_ROWS = 16  # RunningNormaliser clips outliers only in samples of at least this many rows
 PROBE = 2.0**20  # a normalised value so large that the mean does not round away the slope
 
 
-class Scaling:
+class Scaling(nn.Module):
     """The map (x - mean) / std of one array, in float64 like `RunningNormaliser`.
 
     The mean and std of a normaliser that has no `scale` method are found by probing it.
@@ -28,7 +28,12 @@ class Scaling:
         ConfigError: The normaliser is not such a map.
     """
 
+    _mean: Tensor
+    _std: Tensor
+
     def __init__(self, surrogate: Surrogate, name: str, example: Array) -> None:
+        super().__init__()
+        self._name = name
         normaliser, moments = surrogate.normaliser, surrogate.moments
         self._limit = getattr(normaliser, "outlier", None)
         self._dtype = torch.float64 if surrogate.dtype(name) == np.float64 else torch.float32
@@ -43,15 +48,26 @@ class Scaling:
                 std = (far.astype(np.float64) - mean) / PROBE
                 distant = (mean + 1e4 * (example - mean)).astype(np.float32)  # reveals clipping
             example = np.concatenate([example, distant])
-        self._mean, self._std = (torch.tensor(_squeezed(a)).double() for a in (mean, std))
+        self._shape = np.shape(mean) if callable(getattr(normaliser, "scale", None)) else ()
+        self.register_buffer("_mean", torch.tensor(_squeezed(mean)).double())
+        self.register_buffer("_std", torch.tensor(_squeezed(std)).double())
         expected = normaliser.normalise(name, example.copy(), moments)
         if not np.allclose(
             self.normalise(torch.tensor(example)).numpy(), expected, 1e-3, 1e-3, equal_nan=True
         ):
             raise ConfigError(
-                f"Cannot export the normaliser {type(normaliser).__name__} to ONNX: it does not "
-                f"compute (x - mean) / std for '{name}'. Move its nonlinear part into a transform "
-                "or the network, or use --format safetensors."
+                f"Cannot export the normaliser {type(normaliser).__name__} to ONNX or torch: it "
+                f"does not compute (x - mean) / std for '{name}'. Move its nonlinear part into a "
+                "transform or the network, or use --format safetensors and `predict`."
+            )
+
+    def check(self, x: Tensor) -> None:
+        """Raise DataError if values would only fit the statistics by being broadcast."""
+        sizes = zip(x.shape[::-1], self._shape[::-1], strict=False)
+        if any(known > 1 and size != known for size, known in sizes):
+            raise DataError(
+                f"Cannot normalise '{self._name}' of shape {tuple(x.shape)} with statistics of "
+                f"shape {self._shape}."
             )
 
     def normalise(self, x: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from pathlib import Path
@@ -118,6 +118,11 @@ class OnnxSurrogate(Surrogate):
         """Like that of `Surrogate`, without building the network. A graph draws nothing."""
         device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")  # type: ignore[no-untyped-call]
         return nullcontext() if seed is None else seeded_rng(int(seed), device)
+
+    def _input_names(self) -> Sequence[str]:
+        """Those of the graph, or in the order that the model declares. This needs no code."""
+        declared = self.about["model"].get("inputs")
+        return list(declared or self.about["onnx"]["inputs"])
 
     def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         return self._results("predict", arrays) or super()._predict_once(arrays)

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import io
 import logging
-import math
 import re
-import sys
 import traceback
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -22,16 +19,15 @@ from onnxscript import opset18
 from torch import Tensor, nn
 from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
-from learners.data.inputs import field_names
+from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check
 from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.encodings import describe_layer
-from learners.deploy.measurement import Runner, run_torch
-from learners.deploy.methods import NOISE, Output, call_methods
+from learners.deploy.measurement import Runner
+from learners.deploy.methods import Output
 from learners.deploy.nearest import ExactNearest
-from learners.deploy.normalisation import Scaling
 from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_kernels import prune
-from learners.inference.rollout import input_frames
+from learners.deploy.physical import PhysicalModule, needed_inputs, output_names, repeatable_outputs
 from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError
@@ -39,11 +35,7 @@ from workflow.plugins import shorten
 from workflow.types import Array
 
 OPSET = 20
-TOLERANCE = 1e-3  # rms difference of a sample from torch, relative to the normalised outputs
-CHECKED_SAMPLES, MAX_BOUND = 11, 1024
-CHECKED_SIZES = (8, 15, 16, 27, 32, 50, 64, 100, 128, 256)  # of a free axis, if torch accepts them
-MAX_CHECKED_VALUES = 2**18  # of one sample at those sizes
-NAMES = {"reconstruct": "reconstruction", "encode": "latent"}
+MAX_BOUND = 1024
 op: Any = opset18
 
 
@@ -71,30 +63,28 @@ def capture(
     methods: Sequence[str],
     samples: Mapping[str, Array],
     *,
-    any_grid: bool = False,
+    any_grid: bool | Collection[str] = False,
 ) -> Graph:
     """Return the checked float32 graph of some methods, for any number of samples.
 
-    With `any_grid`, inputs of undeclared shape are (samples, channels, *grid) with a free grid.
+    The inputs in `any_grid`, or all, are (samples, channels, *grid) with a free grid, unless the
+    model declares their shape.
 
     Raises:
         ConfigError: A layer cannot be exported, or the graph does not agree with torch.
     """
     batch = {name: values.take(range(5), axis=0, mode="wrap") for name, values in samples.items()}
-    function = _Function(surrogate, methods, batch, any_grid)
+    function = _Function(surrogate, methods, batch, bool(any_grid))
     needs, dynamic = dict(surrogate.model.needs()), torch.export.Dim
-    for name, values in batch.items() if any_grid else ():
+    for name in batch if any_grid is True else any_grid or ():
+        values = batch[name]
         needs[name] = needs.get(name) or (*values.shape[1:2], *[None] * (values.ndim - 2))
     axes = tuple(
         {0: dynamic.DYNAMIC}
         | {i: dynamic.AUTO for i, size in enumerate(needs.get(name) or (), 1) if size is None}
         for name in function.inputs
     )
-    outputs = {}
-    for method, array in function.outputs:
-        name = NAMES.get(method, array)
-        taken = name in function.inputs or name in outputs
-        outputs[f"predicted_{name}" if taken else name] = (method, array)
+    outputs = output_names(function.outputs, function.inputs)
     layers: dict[str, str] = {}  # by node name
     try:
         with _quiet(), function.tracing(), torch.no_grad():
@@ -124,88 +114,8 @@ def capture(
     return graph
 
 
-def check(
-    graph: Graph,
-    run: Runner,
-    surrogate: Surrogate,
-    samples: Mapping[str, Array],
-    tolerance: float,
-    *,
-    max_samples: int = CHECKED_SAMPLES,
-) -> None:
-    """Raise ConfigError unless `run` agrees with torch, also at sizes that were not traced."""
-    methods = list(dict.fromkeys(method for method, _ in graph.outputs.values()))
-    count = len(next(iter(samples.values())))
-    spread = np.linspace(0, count - 1, max_samples).astype(int)
-    units: dict[Output, float] = {}
-    wrong: set[int] = set()
-    for indices, batch, optional in _batches_to_check(graph, samples, spread):
-        try:
-            expected = run_torch(surrogate, methods, batch)
-        except (RuntimeError, ValueError, AssertionError):
-            if not optional:
-                raise
-            continue  # the network itself does not accept this size
-        found = run(batch)
-        for name, key in graph.outputs.items():
-            a, b = expected[key], found[key]
-            errors = np.full(len(indices), np.inf)
-            if a.shape == b.shape:
-                b = np.where(
-                    np.isclose(a, b, rtol=2.5 * np.finfo(a.dtype).eps, atol=0, equal_nan=True)
-                    if a.dtype.kind == "f"
-                    else a == b,
-                    a,
-                    b,
-                )
-                masked = np.isnan(surrogate.with_mask(key[1], np.zeros(a.shape), batch)) & np.isnan(
-                    b
-                )
-                a, b = (surrogate.normalised(key[1], x).astype(np.float64) for x in (a, b))
-                a[masked] = b[masked] = 0
-                unit = units.setdefault(key, max(float(np.sqrt(np.mean(a * a))), 1e-30))
-                errors = np.sqrt(np.square(a - b).reshape(len(indices), -1).mean(axis=1)) / unit
-            wrong |= set(indices[~(errors <= tolerance)])
-            # One sample may lie on a discontinuity, such as the border of two mixture components.
-            if len(wrong) > (count >= CHECKED_SAMPLES):
-                raise ConfigError(
-                    f"The ONNX graph of {type(surrogate.network).__name__} does not reproduce "
-                    f"torch: '{name}' differs by {errors.max():.2g} of its size in a batch of "
-                    f"shape {a.shape}. Nothing was written. Use --format safetensors."
-                )
-
-
-def _batches_to_check(
-    graph: Graph, samples: Mapping[str, Array], spread: Array
-) -> Iterator[tuple[Array, dict[str, Array], bool]]:
-    """Yield sample indices, their batch, and whether the network may refuse its size."""
-
-    def resized(indices: Array, size: Callable[[int, int], int]) -> dict[str, Array]:
-        batch = {name: samples[name][indices] for name in graph.inputs}
-        for name, shape in graph.inputs.items():
-            for nth, axis in enumerate(i for i, fixed in enumerate(shape, 1) if fixed is None):
-                cells = size(batch[name].shape[axis], nth)
-                batch[name] = batch[name].take(range(cells), axis, mode="wrap")
-        return batch
-
-    for indices in (spread, spread[:1], spread[-1:]):
-        yield indices, resized(indices, lambda cells, _: cells), False
-    yield spread[[3, 7]], resized(spread[[3, 7]], lambda cells, _: 2 * cells), False
-    yield spread[:3], resized(spread[:3], lambda cells, _: 2 * cells + 1), True
-    shapes = graph.inputs.values()
-    for size in CHECKED_SIZES:
-        for axis in range(max(shape.count(None) for shape in shapes)):
-            batch = resized(spread[[0, -1]], partial(_one_axis, axis, size))
-            if sum(math.prod(array.shape[1:]) for array in batch.values()) <= MAX_CHECKED_VALUES:
-                yield spread[[0, -1]], batch, True
-
-
-def _one_axis(axis: int, size: int, cells: int, nth: int) -> int:
-    return size if nth == axis else cells
-
-
-class _Function(nn.Module):
-    """Normalises the inputs that some methods need, calls them, and restores the units."""
+class _Function(PhysicalModule):
+    """Adds what ONNX needs: real arithmetic, exact interpolation and the passing on of NaN."""
 
     def __init__(
         self,
@@ -214,49 +124,24 @@ class _Function(nn.Module):
         batch: Mapping[str, Array],
         any_grid: bool,
     ) -> None:
-        super().__init__()
+        outputs = repeatable_outputs(surrogate, methods, batch, "ONNX")
+        super().__init__(surrogate, methods, needed_inputs(surrogate, methods, batch))
+        self.outputs = outputs
         self._any_grid = any_grid
-        self._masked = field_names(surrogate.model) if surrogate.masks else set()
-        self._history = input_frames(surrogate.about) if surrogate.masks else 0
-        self.network = surrogate.network
-        self._call = partial(call_methods, surrogate.model, methods=methods)
-        self._classes = [type(surrogate.model), *map(type, self.network.modules())]
         self._batch_size: list[Any] = []
-        run = partial(run_torch, surrogate, methods)
-        results = _repeatable(run, batch, self.network)
-        self.outputs, self.inputs = list(results), list(batch)
-        for name in batch:
-            fewer = [other for other in self.inputs if other != name]
-            try:
-                if _same(run({other: batch[other] for other in fewer}), results):
-                    self.inputs = fewer
-            except Exception:  # the model needs this array, however it says so
-                continue
-        examples = {array: result for (_, array), result in results.items() if array}
-        examples |= {n: batch[n] for n in self.inputs if n != NOISE or n in surrogate.model.needs()}
-        scaled = examples if surrogate.normaliser is not None else {}
-        self._scalings = {name: Scaling(surrogate, name, array) for name, array in scaled.items()}
+        self.warm_up(batch)
 
-    def forward(self, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    def forward(self, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:  # type: ignore[override]
         self._batch_size[:] = [inputs[0].shape[0]]
-        tensors = {
-            name: self._scalings[name].normalise(x) if name in self._scalings else x
-            for name, x in zip(self.inputs, inputs, strict=True)
-        }
-        masks = {name: x.isnan() for name, x in tensors.items() if name in self._masked}
-        tensors |= {name: tensors[name].masked_fill(mask, 0) for name, mask in masks.items()}
+        tensors, masks = self.normalised(inputs)
         # Integer kernels and some float ones turn NaN into ordinary numbers. This restores it.
         sums = [(x - x)[..., None].flatten(1).sum(dim=1) for x in tensors.values()]
-        invalid, results = torch.stack(sums).sum(dim=0), []
+        invalid = torch.stack(sums).sum(dim=0)
         with real_arithmetic(), ExactNearest() if self._any_grid else nullcontext():
-            outputs = self._call(self.network, tensors)
-        for (_, name), y in outputs.items():
-            y = self._scalings[name].denormalise(y) if name in self._scalings else y
-            if name == "target" and (end := self._history * y.shape[1]):
-                y = y.masked_fill(masks["input"][:, end - y.shape[1] : end], math.nan)
-            results.append(y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1)))
+            outputs = self.call_model(tensors)
+        results = self.in_units(outputs, masks)
         self._batch_size.clear()
-        return tuple(results)
+        return tuple(y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1)) for y in results)
 
     @contextmanager
     def tracing(self) -> Iterator[None]:
@@ -266,46 +151,12 @@ class _Function(nn.Module):
             if self._batch_size and is_concrete_int(self._batch_size[0]):
                 raise ValueError("it works for only one batch size, as a loop over samples does")
 
-        def length(value: Any) -> Any:  # the built-in converts a symbolic size to an int
-            return value.shape[0] if isinstance(value, Tensor) else len(value)
-
         with ExitStack() as stack:
-            for name in {base.__module__ for cls in self._classes for base in cls.__mro__}:
-                scope = getattr(sys.modules.get(name), "__dict__", {})
-                if name.partition(".")[0] != "torch" and "len" not in scope:
-                    scope["len"] = length
-                    stack.callback(scope.pop, "len")
+            stack.enter_context(self.symbolic_lengths())
             for module in self.network.modules():
                 if not isinstance(module, torch.jit.ScriptModule):
                     stack.enter_context(module.register_forward_hook(require_symbolic))
             yield
-
-
-def _same(a: Mapping[Output, Array], b: Mapping[Output, Array]) -> bool:
-    return a.keys() == b.keys() and all(np.array_equal(a[k], b[k], equal_nan=True) for k in a)
-
-
-def _repeatable(run: Runner, batch: Mapping[str, Array], network: nn.Module) -> dict[Output, Array]:
-    """Return the results for a batch; raise ConfigError if a second call gives other ones."""
-    if _same(results := run(batch), run(batch)):
-        return results
-    seen: list[tuple[str, bytes]] = []
-
-    def note(path: str, _: nn.Module, __: Any, output: Any) -> None:
-        if isinstance(output, Tensor):
-            seen.append((path, output.detach().numpy().tobytes()))
-
-    with ExitStack() as stack:
-        for path, module in network.named_modules():
-            stack.enter_context(module.register_forward_hook(partial(note, path)))
-        run(batch)
-        calls = len(seen)
-        run(batch)
-    path = next((a[0] for a, b in zip(seen, seen[calls:], strict=False) if a != b), "")
-    raise ConfigError(
-        f"Cannot export {describe_layer(network, path)} to ONNX: it is random in eval mode, or "
-        "keeps state between calls. Use --format safetensors."
-    )
 
 
 def _tidy(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from torch import Tensor
 
 from workflow.types import Array
 from workflow.windows.tracks import MIN_FILL
 
 FIELDS = "transforms.fields:"
+SAME = 1e-6  # relative difference from a fill value
 
 
 def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]) -> Array:
@@ -21,19 +24,41 @@ def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]
     """
     if not fills or array.ndim < 3:
         return array
-    specs, grid = about.get("transforms", ()), tuple(range(2, array.ndim))
-    named = [spec.get("fill_value") for spec in specs if spec["use"] == f"{FIELDS}Mask"]
-    for fill in fills:
-        if abs(fill) < MIN_FILL and not _keeps_values(about):
-            continue
+    grid = tuple(range(2, array.ndim))
+    for fill, is_named in _searched(fills, about):
         with np.errstate(over="ignore"):
-            cells = np.abs(array - fill) <= 1e-6 * abs(fill)
+            cells = np.abs(array - fill) <= SAME * abs(fill)
         if cells.any():
             rest = np.where(cells, np.nan, array)
             low, high = (end.reduce(rest, grid, keepdims=True) for end in (np.fmin, np.fmax))
-            is_fill = ~np.isnan(low) if fill in named else (fill < low) | (fill > high)
+            is_fill = ~np.isnan(low) if is_named else (fill < low) | (fill > high)
             array = np.where(is_fill, rest, array)
     return array
+
+
+def tensor_without_fills(x: Tensor, fills: Sequence[float], about: Mapping[str, Any]) -> Tensor:
+    """Do the same to a tensor, in operations that can be traced and differentiated."""
+    if x.ndim < 3:
+        return x
+    grid = list(range(2, x.ndim))
+    for fill, is_named in _searched(fills, about):
+        cells = (x.double() - fill).abs() <= SAME * abs(fill)
+        others = cells | x.isnan()
+        low = x.masked_fill(others, math.inf).amin(grid, keepdim=True)
+        high = x.masked_fill(others, -math.inf).amax(grid, keepdim=True)
+        is_fill = low <= high  # the channel has other values
+        if not is_named:
+            is_fill = is_fill & ((low > fill) | (high < fill))
+        x = x.masked_fill(cells & is_fill, math.nan)
+    return x
+
+
+def _searched(fills: Sequence[float], about: Mapping[str, Any]) -> list[tuple[float, bool]]:
+    """Return the fill values to look for, and whether `Mask` names each."""
+    specs = about.get("transforms", ())
+    named = [spec.get("fill_value") for spec in specs if spec["use"] == f"{FIELDS}Mask"]
+    found = (fill for fill in fills if abs(fill) >= MIN_FILL or _keeps_values(about))
+    return [(fill, fill in named) for fill in found]
 
 
 def _keeps_values(about: Mapping[str, Any]) -> bool:

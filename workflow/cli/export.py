@@ -9,12 +9,14 @@ from pathlib import Path
 
 WHAT = "export the trained model as one file"
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
-that describes them. billow.load_model(FILE) loads it without the run folder, and an ONNX file also
-runs without Billow. Size, latency and held-out error are printed beside the original's.
+that describes them. billow.load_model(FILE) loads it without the run folder. An ONNX file also runs
+without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and held-out
+error are printed beside the original's.
 
 examples:
   billow export runs/khi-inversion-20260101-120000 --out khi.safetensors
   billow export runs/a/checkpoints/step-000400 --format onnx --out a-400.onnx
+  billow export runs/a --format torchscript --out a.pt
   billow export runs/a --quantize int8 --out a-int8.onnx
   billow export runs/a --tensor-train 32 --skip-blocks 2 --out a-small.onnx
 """
@@ -25,7 +27,11 @@ def add_options(command: argparse.ArgumentParser) -> None:
     add = command.add_argument
     add("place", type=Path, metavar="RUNFOLDER", help="run folder or checkpoint")
     add("--out", type=Path, required=True, metavar="FILE", help="a new file")
-    add("--format", choices=("safetensors", "onnx"), help="default: the suffix of FILE")
+    add(
+        "--format",
+        choices=("safetensors", "onnx", "torchscript"),
+        help="default: the suffix of FILE",
+    )
     add(
         "--method",
         choices=("predict", "reconstruct", "encode", "draw"),
@@ -57,11 +63,14 @@ def run(options: argparse.Namespace) -> int:
     report = export(options.place, options.out, ExportOptions(**given))
     about = report.about
     kind = "ONNX" if about.get("onnx") else "safetensors"
+    usage = f"{kind}, for billow.load_model"
+    if "torchscript" in about:
+        usage = "TorchScript, for torch.jit.load and libtorch"
     print(
         f"{options.out}: {about['model']['use']}, {about['parameters']:,} parameters, "
-        f"after {about['step']} training steps; {kind}, for billow.load_model"
+        f"after {about['step']} training steps; {usage}"
     )
-    if graph := about.get("onnx"):
+    if graph := about.get("onnx") or about.get("torchscript"):
         inputs = (
             f"{name} ({', '.join(str(size or 'any') for size in ['batch', *shape])})"
             for name, shape in graph["inputs"].items()

@@ -29,7 +29,7 @@ VERIFY = "learners.surrogate:verify_contents"
 PLAIN = "learners.surrogate:export"
 EXPORTER = "learners.deploy.exporter:Exporter"
 PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
-FORMATS = ("safetensors", "onnx")
+FORMATS = ("safetensors", "onnx", "torchscript")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +61,10 @@ class ExportOptions:
         return bool(self.quantize or self.tensor_train)
 
     @property
+    def compresses(self) -> bool:
+        return bool(self.encodes or self.skip_blocks)
+
+    @property
     def parts(self) -> int:
         """Modules to fit. A tensor train cannot keep hidden activations, so it is fitted whole."""
         return self.modules or (4 if self.quantize else 1)
@@ -78,6 +82,8 @@ class ExportOptions:
             raise ConfigError(f"--format {chosen} contradicts the suffix of --out {out}.")
         if self.method and chosen != "onnx":
             raise ConfigError("--method requires --format onnx. Other exports have all methods.")
+        if chosen == "torchscript" and self.compresses:
+            raise ConfigError("A TorchScript file cannot be compressed. Use --format onnx.")
         return replace(self, format=chosen)
 
 
@@ -98,17 +104,17 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
         ConfigError: The model cannot be exported as requested, or `out` cannot be written.
     """
     options = options.for_file(check_new_path(out))
-    if Path(out).suffix.lower() in PICKLES:
+    if Path(out).suffix.lower() in PICKLES and options.format != "torchscript":
         log.warning(
-            "%s will have the format %s, which torch.load cannot read. For a .safetensors file, "
-            "billow.load_model(FILE).network is the torch.nn.Module.",
+            "%s will have the format %s, which torch.load cannot read. For a file that "
+            "torch.jit.load and libtorch read, add --format torchscript.",
             out,
             options.format,
         )
     checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
-        if options.format != FORMATS[0] or options.encodes or options.skip_blocks:
-            ragged.refuse_collating(model, "Export to ONNX or with compression")
+        if options.format != FORMATS[0] or options.compresses:
+            ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
         return ExportReport(plugins.load(PLAIN, "export")(checkpoint, out), {}, [])
     plugins.load(VERIFY, "export")(arrays, about, checkpoint)
     try:

@@ -1,0 +1,167 @@
+"""Trace a model and its normalisation as TorchScript, which libtorch loads without Python.
+
+A trace records one path through the code. A network whose path depends on values is refused, and
+the file raises an error for a size at which it was not found to agree with torch.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import warnings
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+from torch.utils.weak import WeakIdKeyDictionary
+
+from learners.deploy.agreement import TOLERANCE, check
+from learners.deploy.measurement import Batch, Runner
+from learners.deploy.methods import Output
+from learners.deploy.physical import PhysicalModule, as_module, output_names, repeatable_outputs
+from learners.surrogate import Surrogate
+from workflow.errors import ConfigError, DataError
+from workflow.plugins import shorten
+from workflow.types import Array
+
+KIND = "TorchScript"
+FORMAT = "billow torchscript 1"
+HEADER = "billow.json"  # among the file's extra files
+TO_PYTHON = {
+    "__array__",
+    "__bool__",
+    "__float__",
+    "__index__",
+    "__int__",
+    "item",
+    "numpy",
+    "tolist",
+}
+TO_PYTHON |= {"allclose", "equal", "is_nonzero"}
+
+
+@dataclass(frozen=True)
+class Script:
+    """A traced module, the sample shapes of its inputs (None: any size) and its outputs."""
+
+    module: Any
+    inputs: dict[str, list[int | None]]
+    outputs: dict[str, Output]
+
+    def serialise(self, about: Mapping[str, Any]) -> bytes:
+        """Return the content of a file with this header."""
+        file = io.BytesIO()
+        header = json.dumps({"format": FORMAT, "about": about})
+        with warnings.catch_warnings(action="ignore"):  # torch.jit is deprecated
+            torch.jit.save(self.module, file, _extra_files={HEADER: header})
+        return file.getvalue()
+
+    def runner(self, content: bytes | None = None) -> Runner:
+        """Load a file made from this module."""
+        with warnings.catch_warnings(action="ignore"):
+            loaded = torch.jit.load(io.BytesIO(content or self.serialise({})))  # type: ignore[no-untyped-call]
+
+        def run(batch: Mapping[str, Array]) -> dict[Output, Array]:
+            with torch.no_grad():
+                results = loaded(*(torch.tensor(batch[name]) for name in self.inputs))
+            arrays = (result.numpy() for result in tree_leaves(results))
+            return dict(zip(self.outputs.values(), arrays, strict=True))
+
+        return run
+
+
+def capture(
+    surrogate: Surrogate, methods: Sequence[str], samples: Batch, *, any_grid: Collection[str] = ()
+) -> Script:
+    """Return the checked trace of a model, for any number of samples.
+
+    The inputs in `any_grid` are (samples, channels, *grid) with a free grid.
+
+    Raises:
+        ConfigError: The model cannot be traced, or the trace does not agree with torch.
+    """
+    batch = {name: values.take(range(2), axis=0, mode="wrap") for name, values in samples.items()}
+    outputs = repeatable_outputs(surrogate, methods, batch, KIND)
+    try:
+        function = as_module(surrogate, batch)
+    except DataError as e:
+        raise ConfigError(f"Cannot export to {KIND}: {e}") from e
+    shapes: dict[str, list[int | None]] = {}
+    for name in function.inputs:
+        sizes = batch[name].shape[1:]
+        undeclared = (sizes[0], *[None] * len(sizes[1:])) if name in any_grid else sizes
+        shapes[name] = list(surrogate.model.needs()[name] or undeclared)
+    example = tuple(torch.tensor(batch[name]) for name in function.inputs)
+    try:
+        with torch.no_grad(), warnings.catch_warnings(action="ignore"):
+            with _NoValuesInPython(example):
+                function(*example)
+            with function.symbolic_lengths():
+                traced = torch.jit.trace(_Guarded(function, shapes), example, check_trace=False)  # type: ignore[no-untyped-call]
+        script = Script(traced, shapes, output_names(outputs, function.inputs))
+        check(script, script.runner(), surrogate, samples, TOLERANCE, kind=KIND)
+    except ConfigError:
+        raise
+    except Exception as e:  # tracing runs the user's code
+        reason = (str(e).strip() or type(e).__name__).splitlines()[-1]
+        raise ConfigError(
+            f"Cannot export {type(surrogate.network).__name__} to {KIND}: "
+            f"{shorten(reason, 300).rstrip('.')}. Change the network, or use --format safetensors."
+        ) from e
+    return script
+
+
+def _require_shape(x: Tensor, sizes: list[int], expected: str) -> Tensor:
+    """Raise an error unless the sizes fit. Broadcasting would hide a missing axis."""
+    fits = x.dim() == len(sizes)
+    for axis in range(min(x.dim(), len(sizes))):
+        fits = fits and (sizes[axis] < 0 or sizes[axis] == x.size(axis))
+    if not fits:
+        raise ValueError(expected + ", got " + str(x.size()))
+    return x
+
+
+class _Guarded(nn.Module):
+    """Checks the shapes in scripted code, whose branches a trace keeps."""
+
+    def __init__(self, function: PhysicalModule, shapes: Mapping[str, list[int | None]]) -> None:
+        super().__init__()
+        self.function = function
+        self._shapes = shapes
+        self._require = [torch.jit.script(_require_shape)]  # in a list, as it is no submodule
+
+    def forward(self, *inputs: Tensor) -> Any:
+        checked = []
+        for x, (name, shape) in zip(inputs, self._shapes.items(), strict=True):
+            listed = ", ".join(str(size or "any") for size in ["batch", *shape])
+            sizes = [-1, *(size or -1 for size in shape)]
+            checked.append(self._require[0](x, sizes, f"'{name}' must have the shape ({listed})"))
+        return self.function(*checked)
+
+
+class _NoValuesInPython(TorchFunctionMode):
+    """Raises ValueError if Python reads values that depend on the inputs. A trace fixes them."""
+
+    def __init__(self, inputs: Sequence[Tensor]) -> None:
+        self._dependent = WeakIdKeyDictionary(dict.fromkeys(inputs))
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        given = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+        if not any(tensor in self._dependent for tensor in given):
+            return result
+        name = getattr(func, "__name__", "")
+        if name in TO_PYTHON:
+            raise ValueError(
+                "its Python code reads the values of a tensor, as in a branch on them or a NumPy "
+                "call. Use torch.where, or put that part under torch.jit.script"
+            )
+        changed = args[:1] if name == "__setitem__" else ()
+        for leaf in tree_leaves((result, changed)):
+            if isinstance(leaf, Tensor):
+                self._dependent[leaf] = None
+        return result
