@@ -1,0 +1,34 @@
+"""Run docs/own-model.ipynb in a Jupyter kernel, and use its runs from the command line."""
+
+import re
+import sys
+
+import nbformat
+import pytest
+import torch
+from nbclient import NotebookClient
+
+from tests.docs.pages import DOCS
+from tests.support.command_line import started
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch.jit and Jupyter's paths
+def test_a_module_from_a_cell_is_trained_fine_tuned_and_called(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", f"{sys.prefix}/bin", prepend=":")
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
+    notebook = nbformat.read(DOCS / "own-model.ipynb", as_version=4)
+    NotebookClient(notebook, timeout=240, resources={"metadata": {"path": tmp_path}}).execute()
+    outputs = (output for cell in notebook.cells for output in cell.get("outputs", ()))
+    printed = "".join(output.get("text", "") for output in outputs)
+    assert float(re.search(r"largest error: (\S+) K", printed)[1]) < 0.5
+    stencil = [float(word) for word in re.search(r"by \[(.*)\]", printed)[1].split()]
+    assert stencil == pytest.approx([0.35, 0.6, 0.05], abs=0.02)
+
+    run = max((tmp_path / "runs").iterdir())  # the kernel has ended
+    with started(tmp_path, "export", run, "--out", tmp_path / "m.torchscript") as process:
+        assert process.wait(timeout=120) == 0, process.output()
+    constant = torch.full((1, 1, 50), 300.0)
+    module = torch.jit.load(tmp_path / "m.torchscript")
+    assert module(constant).detach().numpy() == pytest.approx(300, abs=0.3)
