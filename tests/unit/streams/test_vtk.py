@@ -245,6 +245,21 @@ def test_a_followed_solver_never_gives_half_an_output(tmp_path, form, crashes):
         assert reader.state() is (StreamState.PRODUCER_LOST if crashes else StreamState.ENDED)
 
 
+def test_a_followed_solver_that_goes_back_causes_a_warning(tmp_path, caplog):
+    files.write_pvd(tmp_path, {time: [plane(time)] for time in TIMES})
+    now = [0.0]
+    options = {"name": "a", "deadline_s": 1, "idle_s": 100, "clock": lambda: now[0]}
+    with closing(
+        VtkReader("vtk", tmp_path / "out.pvd", infer(tmp_path).layout, **options)
+    ) as reader:
+        for times, warns in ((TIMES, False), (TIMES[:2], True)):
+            files.write_pvd(tmp_path, {time: [plane(time)] for time in times})
+            now[0] += 1
+            for iteration in readable_iterations(reader, []):
+                iteration.release()
+            assert ("the solver has gone back" in caplog.text) == warns
+
+
 def test_the_files_of_ranks_are_not_taken_for_outputs(tmp_path):
     files.write_pvd(tmp_path, {time: [plane(time)] * 2 for time in TIMES}).unlink()
     with pytest.raises(ConfigError, match="give no order"):

@@ -144,6 +144,14 @@ class VtkReader(StepReader):
 
     def _queue(self, path: Path, *, held_back: int) -> None:
         self._file = open_file(path)
+        earlier = sum((t or 0.0) <= self._taken_until for t in self._file.times)
+        has_gone_back = (self._file.times[-1] or 0.0) < self._taken_until < math.inf
+        if self._grows and self._taken and (has_gone_back or earlier > self._taken):
+            warn_once(
+                str(path),
+                f"the solver has gone back before the time {self._taken_until:g}, which was read. "
+                "Its repeated outputs are skipped, and a time window may span both attempts",
+            )
         complete = self._file.times[: len(self._file.times) - held_back]
         self._waiting = deque(t for t in complete if (t or 0.0) > self._taken_until)
 
