@@ -63,7 +63,8 @@ class GraphNetwork(nn.Module):
             edge_length: (batch, 1), the mean of the whole mesh if this is only a part of it.
         """
         chunk = CHUNK if values.is_cpu else GPU_CHUNK
-        is_recorded = torch.is_grad_enabled() or torch.compiler.is_compiling()
+        is_traced = torch.compiler.is_compiling() or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+        is_recorded = torch.is_grad_enabled() or is_traced
         if is_recorded or edge_length is not None or edges.shape[-1] <= chunk:
             correction = self._at_once(values.mT, positions.mT, edges, edge_length).mT
         else:

@@ -156,6 +156,7 @@ class Gaussians(NamedTuple):
     def quasi_sample(self, points: int) -> Tensor:
         """Return evenly distributed points (batch, points, features), without random draws."""
         batch, components, features = self.mean.shape
+        features = int(features)  # a tensor while TorchScript traces
         level, noise = (t.to(self.mean) for t in _quasi_random(points, features))
         chosen = torch.searchsorted(self.log_weight.exp().cumsum(dim=1), level.repeat(batch, 1))
         chosen = chosen.clamp(max=components - 1)[..., None].expand(-1, -1, features)
