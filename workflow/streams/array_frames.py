@@ -50,8 +50,8 @@ PARTICLE_UNITS = {
 class FrameBuilder:
     """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`.
 
-    The grid is that of the largest field. A field that has once had another shape stays beside the
-    grid; see `workflow.off_grid`.
+    The grid is that of the largest field at first, and stays with the fields that are on it. The
+    others stay beside it; see `workflow.off_grid`.
     """
 
     def __init__(
@@ -68,7 +68,8 @@ class FrameBuilder:
         self._dt = float(_numbers("dt", [dt], above=0.0)[0])
         self._units = {name: as_unit(unit) for name, unit in (units or {}).items()}
         self._software = software
-        self._off_grid: set[str] = set()  # records
+        self._on_grid: set[str] = set()  # records
+        self._off_grid: set[str] = set()
 
     def build(
         self,
@@ -90,7 +91,8 @@ class FrameBuilder:
             )
         axes = len(self._spacing) if self._spacing.ndim else None
         meshes = _meshes(fields, axes)
-        grid = _grid(meshes, axes, without=self._off_grid)
+        names = {name.partition("/")[0] for name in meshes}
+        grid = _grid(meshes, axes, among=names & self._on_grid or names - self._off_grid)
         records = _particles(particles)
         if not meshes and not records:
             raise DataError(f"Step {step} has neither fields nor particles.")
@@ -104,6 +106,7 @@ class FrameBuilder:
         series, box = self._describe(meshes, records, grid, beside, first=after is None)
         time_s = check_parameters({"time": step * self._dt if time is None else time})["time"]
         self._off_grid |= beside.keys()
+        self._on_grid = (self._on_grid | names) - self._off_grid
         return series, Frame(
             stream="",
             iteration=int(step),
@@ -258,9 +261,9 @@ def _is_stacked_among(array: Array, shapes: Collection[Shape]) -> bool:
     return len(array) <= len(AXES) or is_short
 
 
-def _grid(meshes: Mapping[str, Array], axes: int | None, *, without: Collection[str]) -> Shape:
+def _grid(meshes: Mapping[str, Array], axes: int | None, *, among: Collection[str]) -> Shape:
     """Return the shape of the first field that has the most axes and then cells, or ()."""
-    shapes = [a.shape for name, a in meshes.items() if name.partition("/")[0] not in without]
+    shapes = [a.shape for name, a in meshes.items() if name.partition("/")[0] in among]
     grid = max(shapes, key=lambda shape: (len(shape), math.prod(shape)), default=())
     if grid and axes not in (None, len(grid)):
         raise DataError(f"spacing has {axes} values, but the largest field has the shape {grid}.")

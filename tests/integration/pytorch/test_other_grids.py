@@ -134,6 +134,15 @@ def test_only_the_grid_is_cropped_and_tiled(first):
     assert all(is_among(array, "coarse", outputs(0)) for array in examples["target"])
 
 
+def test_a_larger_field_that_comes_later_does_not_take_over_the_grid():
+    with billow.Writer("set.bp5", spacing=0.5) as writer:
+        for step, output in enumerate(kit.wave(0)):
+            writer.write(step, {"u": output["u"]} | ({"late": np.ones(99)} if step > 9 else {}))
+    summary = kit.run(kit.config() | {"source": {"contact": "set.bp5"}})
+    assert summary["samples"] == 24 - 1 - 2 * 4  # the first, and 4 held-out with their successors
+    assert summary["warnings"] == []
+
+
 def test_a_patch_of_one_of_two_grids_is_refused():
     with pytest.raises(billow.RunFailed, match="Patch cannot tell which part of"):
         kit.run(pair("coarse", "fine", {"use": "transforms.fields:Patch", "size": 2}))
