@@ -15,6 +15,7 @@ import pickle
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
@@ -30,7 +31,7 @@ USE = re.compile(rf"{PACKAGE}\.([0-9a-f]{{16}}):(\w+)")
 COPY = "learners.state.snapshots:copy_network"  # loaded by name, as it needs PyTorch
 LARGE_BYTES = 2**28
 
-_originals: dict[object, tuple[str, Any]] = {}  # the last saved of each definition, with its name
+_originals: dict[object, tuple[str, Any]] = {}  # with their last names, in the order of saving
 _loaded: WeakValueDictionary[str, Any] = WeakValueDictionary()
 _class_names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
@@ -76,8 +77,10 @@ def save(value: Any, where: str) -> str:
     if not file.exists():
         _write(file, content, where)
     use = f"{PACKAGE}.{digest}:{label}"
-    is_definition = hasattr(value, "__qualname__")
-    _originals[(label, value.__module__) if is_definition else type(value)] = use, saved
+    # Modules may be large, so only the last one of each class is kept.
+    key = (type(value),) if is_module(value) else id(value)
+    _originals.pop(key, None)
+    _originals[key] = use, saved
     return _named(saved, use)
 
 
@@ -116,9 +119,12 @@ def load(use: str, where: str) -> Any:
     Raises:
         ConfigError: The object is not in this user's folder, or cannot be loaded.
     """
-    value = next((own for name, own in _originals.values() if name == use), _loaded.get(use))
+    originals = (own for name, own in reversed(_originals.values()) if name == use)
+    value = next(originals, _loaded.get(use))
     if value is None:
-        value = _loaded[use] = _read(use, where)
+        value = _read(use, where)
+        with suppress(TypeError):  # it has no weak references
+            _loaded[use] = value
     _named(value, use)
     return value
 

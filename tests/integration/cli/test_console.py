@@ -156,8 +156,7 @@ def test_the_commands_of_a_finished_run_work_and_a_plain_resume_simulates_nothin
     assert billow.load_run(FOLDER).summary["training_steps"] == 2 * steps
     assert main(RUN) == 2
     assert "--resume" in capsys.readouterr().err
-    with pytest.raises(billow.CheckpointError, match="billow export "):
-        billow.load_model(FOLDER)
+    assert billow.load_model(FOLDER, trust="newcomer").about["step"] == 2 * steps
 
 
 def test_the_final_block_names_a_failed_member(capsys):

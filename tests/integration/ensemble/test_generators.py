@@ -114,8 +114,9 @@ def test_unusable_outputs_are_named(outputs, message):
         (config(), "needs a"),
         (config(a=1, celss=3), "Did you mean 'cells'"),
         (config({"parameters": {"b": [1]}}, a=1), "no such argument"),
-        (config(a=1, network=torch.nn.ReLU()), r"network.*\{'use': ReLU, "),
-        (config(a=1, network=lambda: None), "cannot import .*lambda.*top level"),
+        (config(a=torch.optim.SGD([torch.ones(1)])), r"producer.*\{'use': SGD, "),
+        (config(a=1, network=torch.nn.ReLU()), "with parameters, got ReLU"),
+        (config(a=1, network=lambda: None), "must give a torch.nn.Module"),
         (config(a=generators.given([])), r"without calling it: \{'use': given"),
     ],
 )
@@ -126,7 +127,7 @@ def test_mistakes_are_refused_with_what_to_write(settings, message):
 
 @pytest.mark.parametrize(
     ("condition", "expected"),
-    [('if __name__ == "__main__":', "{'use': 'mine:wave'}"), ("if True:", "start the run again")],
+    [('if __name__ == "__main__":', "{'use': 'mine:wave'}"), ("if True:", "{'use': '__main__.")],
 )
 def test_a_script_can_name_its_own_function(tmp_path, condition, expected):
     (tmp_path / "mine.py").write_text(SCRIPT % condition)

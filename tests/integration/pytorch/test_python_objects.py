@@ -145,6 +145,18 @@ def test_an_earlier_run_keeps_the_values_that_its_class_used():
     assert billow.resume("narrow", "limits.max_steps=2", inline=True).summary["training_steps"] == 2
 
 
+def test_an_inline_run_calls_the_functions_themselves():
+    for out in ("first", "second"):
+        steps, counts = [], []
+        callbacks = [
+            lambda model, samples, step, steps=steps: steps.append(step),
+            lambda model, samples, step, counts=counts: counts.append(len(samples)),
+        ]
+        summary = kit.run(kit.config() | {"callbacks": callbacks}, out=out)
+        assert steps[-1] == summary["training_steps"]
+        assert len(counts) == len(steps)
+
+
 def test_a_compiled_module_and_one_inside_a_class_are_copied():
     inner = kit.conv()
     before = inner.weight.clone()
