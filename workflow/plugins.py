@@ -489,7 +489,7 @@ def _like_default(default: object, text: str, where: str) -> Any:
     """Convert text for a parameter whose default is all that tells its type."""
     word = text.lower()
     if isinstance(default, str):
-        if text == "None" != default:
+        if text == "None" and default != text:
             log.warning("%s is passed as the text 'None'. For no value, write null.", where)
         return text
     if type(default) in (int, float):

@@ -24,7 +24,6 @@ FINE, COARSE = 1024, 64  # cells
 NU, DT = 0.002, 0.004
 SUBSTEPS = 32  # of the fine solver in one coarse step
 STEPS = 100  # of one simulation; shocks form after about 30
-SIMULATIONS = 60
 TEST_SEEDS = range(1000, 1020)
 
 
@@ -91,11 +90,11 @@ def newest_model(model):
     return None
 
 
-def stream():
+def stream(simulations=60):
     """Send the fine solver's steps, while the coarse one runs beside it with the newest closure."""
     model = None
     with billow.Writer("burgers.sst", spacing=1 / COARSE, dt=DT) as writer:
-        for simulation in range(SIMULATIONS):
+        for simulation in range(int(simulations)):
             fine = initial_state(simulation)
             coarse = averaged(fine)
             for step in range(STEPS):

@@ -69,7 +69,9 @@ def load_state_dict(network: nn.Module, saved: SavedState) -> Leftovers:
         log.warning("init_from: skipped what is outside the network: %s.", _listed(left.unused))
         left.unused = []
     fitting = {name: given[source] for name, source in names.items() if source}
-    missing, unexpected = inner.load_state_dict(fitting, strict=False)
+    by_name = [name for name in own if name not in fitting], [n for n in fitting if n not in own]
+    # Its hooks may convert old names. A network's own method need not return anything.
+    missing, unexpected = inner.load_state_dict(fitting, strict=False) or by_name
     left.missing += [name for name in missing if name not in names]
     left.unused += [str(names.get(name, name)) for name in unexpected]
     for name, buffer in added.items():

@@ -15,6 +15,7 @@ from workflow.contract import ArrayMeaning, DataContract, Difference, Quantity, 
 from workflow.contract.comparison import is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
+from workflow.off_grid import is_off_grid
 from workflow.protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.transform_abilities import (
@@ -67,7 +68,9 @@ class FrameDescriber:
             mesh, channels = path.partition("/")[0], 0
             if mesh not in frame.particles and mesh not in OFF_GRID:
                 dimensions[mesh] = frame.dimensions.get(mesh) or _dimensions_of(frame.box.domain)
-                if scale is None and frame.box.extent:
+                if scale is None and is_off_grid(frame, path):
+                    channels = 1 + np.iscomplexobj(array)
+                elif scale is None and frame.box.extent:
                     modes = math.prod(array.shape[: -len(frame.box.extent)])
                     channels = modes * (1 + np.iscomplexobj(array))
             components[path] = Quantity(unit.label or unit_text(unit.dimension), scale, channels)

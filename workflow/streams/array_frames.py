@@ -225,9 +225,9 @@ def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
     first: dict[str, Shape] = {}
     for name, array in meshes.items():
         record = name.partition("/")[0]
-        if array.ndim > (axes or len(AXES)):
+        if array.ndim > len(AXES):
             raise DataError(
-                f"Field '{name}' of shape {array.shape} has more than {axes or len(AXES)} axes. "
+                f"Field '{name}' of shape {array.shape} has more than {len(AXES)} axes. "
                 "Give a vector field as a tuple of components, and one spacing per axis."
             )
         if first.setdefault(record, array.shape) != array.shape:
@@ -262,12 +262,15 @@ def _is_stacked_among(array: Array, shapes: Collection[Shape]) -> bool:
 
 
 def _grid(meshes: Mapping[str, Array], axes: int | None, *, among: Collection[str]) -> Shape:
-    """Return the shape of the first field that has the most axes and then cells, or ()."""
+    """Return the shape of the first field that has `axes`, or the most, and then the most cells."""
     shapes = [a.shape for name, a in meshes.items() if name.partition("/")[0] in among]
-    grid = max(shapes, key=lambda shape: (len(shape), math.prod(shape)), default=())
-    if grid and axes not in (None, len(grid)):
-        raise DataError(f"spacing has {axes} values, but the largest field has the shape {grid}.")
-    return grid
+    fitting = [shape for shape in shapes if axes in (None, len(shape))]
+    if shapes and not fitting:
+        raise DataError(
+            f"spacing has {axes} values, but no field has {axes} axes, as in {shapes[0]}. Give a "
+            "vector field as a tuple of components, and one spacing per axis."
+        )
+    return max(fitting, key=lambda shape: (len(shape), math.prod(shape)), default=())
 
 
 def _warn_of_channels(given: Any, meshes: Mapping[str, Array]) -> None:

@@ -200,7 +200,7 @@ def held_out_times(folder="run"):
         ("file", None),
         ("ensemble", None),
         pytest.param("ray", None, marks=pytest.mark.slow),
-        pytest.param("ray ensemble", 10, marks=pytest.mark.slow),
+        ("ensemble", 10),
     ],
 )
 def test_a_resume_trains_on_longer_rollouts(source, limit, request):

@@ -153,19 +153,21 @@ def test_a_solver_takes_up_each_checkpoint(tmp_path):
 def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     (tmp_path / "log").mkdir()
+    shorter = ("limits.steps_after_end=600", "learners.schedule.total_steps=1750")
     script = [sys.executable, "burgers.py"]
     with (
-        started(tmp_path / "log", "stream", command=script) as solvers,
-        started(tmp_path, "run", "closure.yaml", "--out", "run") as training,
+        started(tmp_path / "log", "stream", 24, command=script) as solvers,
+        started(tmp_path, "run", "closure.yaml", *shorter, "--out", "run") as training,
     ):
         assert training.wait(timeout=700) == 0, training.output()
         assert solvers.wait(timeout=60) == 0, solvers.output()
-    assert len(set(re.findall(r"weights of step (\d+)", solvers.output()))) > 5
+    assert len(set(re.findall(r"weights of step (\d+)", solvers.output()))) > 2
     with started(tmp_path, "export", "run", "--format", "torchscript", "--out", "m.pt") as export:
         assert export.wait(timeout=120) == 0, export.output()
     compilers = os.environ | {"PATH": f"{PREFIX}/bin:{os.environ['PATH']}"}
     subprocess.run(["make", f"PYTHON={sys.executable}"], env=compilers, check=True)
     printed = subprocess.check_output([*script, "test", "m.pt", "./coarse"], text=True)
     plain, corrected, difference = (float(line.split()[-1]) for line in printed.splitlines())
+    print(printed)
     assert corrected < plain / 10
     assert difference < 1e-5

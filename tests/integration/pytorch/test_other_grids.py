@@ -143,6 +143,19 @@ def test_a_larger_field_that_comes_later_does_not_take_over_the_grid():
     assert summary["warnings"] == []
 
 
+def test_one_spacing_per_axis_chooses_the_grid():
+    def simulate(seed):
+        for output in kit.wave(seed):
+            yield {"table": np.outer(output["u"][:9], [1, 2]), "spacing": (0.5,), **output}
+
+    chain = (channels("u", "input"), channels("table", "target"))
+    coarsen = {"use": "transforms.fields:Coarsen", "factor": 2}
+    kit.run(kit.config({"use": Dense, "shape": (1, 9, 2)}, *chain, coarsen, producer=simulate))
+    model = kit.load()
+    assert model.examples["input"].shape[1:] == (1, 8)
+    assert [channel.label for channel in model.contract.channels(["table"])] == ["table"]
+
+
 def test_a_patch_of_one_of_two_grids_is_refused():
     with pytest.raises(billow.RunFailed, match="Patch cannot tell which part of"):
         kit.run(pair("coarse", "fine", {"use": "transforms.fields:Patch", "size": 2}))

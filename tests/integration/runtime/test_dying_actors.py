@@ -36,7 +36,7 @@ def started(executor, name):
 
 def made(executor, actor, size):
     call = executor.call(actor, "make", size, payloads=1)
-    executor.result(call)
+    executor.fetch(call.payloads[0])  # it may be pending for a moment after the result
     return call.payloads[0]
 
 
