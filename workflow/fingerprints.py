@@ -62,7 +62,9 @@ class TrainedFrames:
     def state(self) -> Array:
         """Return the kept fingerprints in ascending order."""
         if self._added:
-            self._kept = np.union1d(self._kept, np.array(self._added, np.uint64))[:CAPACITY]
+            # `np.union1d` hashes, which takes far longer than sorting.
+            joined = np.sort(np.append(self._kept, np.array(self._added, np.uint64)))
+            self._kept = joined[np.append(True, joined[1:] != joined[:-1])][:CAPACITY]
             self._added = []
         return self._kept
 

@@ -39,7 +39,7 @@ from workflow.ingest.trained_chain import may_augment
 from workflow.model_abilities import ModelAttributes
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
-from workflow.runtime.dispatcher import TURN_S, Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
     ActorHandle,
     Executor,
@@ -394,7 +394,7 @@ class BaseRun(ABC):
 
     def _wait(self) -> None:
         """Wait for the results of actors, and pass them to their handlers."""
-        self.dispatcher.turn(TURN_S)
+        self.dispatcher.turn(self.dispatcher.idle_wait_s())
 
     @abstractmethod
     def _supervise(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -21,6 +22,7 @@ class MemorySampler:
     def __init__(self, journal: Journal, actors: Callable[[], Mapping[int, str]]) -> None:
         self._journal, self._actors = journal, actors
         self._began = self._due = time.monotonic()
+        self._parents: dict[int, int] = {}  # of the machine's processes at the last sample
 
     def turn(self) -> None:
         """Write an event if one is due."""
@@ -28,10 +30,23 @@ class MemorySampler:
         if now < self._due:
             return
         self._due = now + min(max(MIN_INTERVAL_S, (now - self._began) / 100), MAX_INTERVAL_S)
-        driver = psutil.Process()
-        children = {child.pid: "other" for child in driver.children(recursive=True)}
+        children = dict.fromkeys(self._descendants(), "other")
         sizes: Counter[str] = Counter()
-        for pid, kind in {driver.pid: "driver", **children, **self._actors()}.items():
+        for pid, kind in {os.getpid(): "driver", **children, **self._actors()}.items():
             with suppress(psutil.Error):  # it has just exited
                 sizes[kind] += psutil.Process(pid).memory_info().rss
         self._journal.write(EVENT, value=sizes.total(), terms=dict(sizes))
+
+    def _descendants(self) -> set[int]:
+        """Return those of this process. Unlike `Process.children`, it reads only new processes."""
+        known = self._parents
+        self._parents = {}
+        for pid in psutil.pids():
+            with suppress(psutil.Error):
+                self._parents[pid] = known[pid] if pid in known else psutil.Process(pid).ppid()
+        found: set[int] = set()
+        level = {os.getpid()}
+        while level:
+            level = {pid for pid, parent in self._parents.items() if parent in level} - found
+            found |= level
+        return found

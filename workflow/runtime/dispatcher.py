@@ -19,6 +19,7 @@ from workflow.state.ledger import Ledger
 log = logging.getLogger(__name__)
 
 TURN_S = 0.2  # the driver's longest wait for a result before timeouts are checked
+LONGEST_TURN_S = 1.0  # the same with hundreds of pending calls
 STARTUP_S = 600.0  # this much of an actor's start-up does not count against a call's timeout
 RESTART_WINDOW_S = 3600.0
 INCIDENT_S = 120.0  # within which the loss of all actors of a machine is noticed
@@ -111,6 +112,10 @@ class Dispatcher:
         """Return whether a call is outstanding, other than the start of a new actor."""
         return any(call.method != "start" or call.node.host for call in self._waiting)
 
+    def idle_wait_s(self) -> float:
+        """Return how long a turn may wait for a result: until the timeouts are next checked."""
+        return min(LONGEST_TURN_S, max(TURN_S, CHECK_S_PER_CALL * len(self._waiting)))
+
     def turn(self, timeout_s: float) -> None:
         """Wait up to `timeout_s`, dispatch completed calls oldest first, and check timeouts."""
         done = self._executor.wait(list(self._waiting), timeout_s)
@@ -149,9 +154,11 @@ class Dispatcher:
     def _kill_unresponsive(self) -> None:
         seen: set[ActorHandle] = set()
         for call, pending in list(self._waiting.items()):
-            starting = call.node.host is None and pending.within_s < math.inf
             slow_s = 0.0 if call.node in seen else pending.slow_s
             seen.add(call.node)
+            if not slow_s and pending.within_s == math.inf:
+                continue
+            starting = call.node.host is None and pending.within_s < math.inf
             if self._now - pending.since < max(slow_s, STARTUP_S * starting):
                 self._replied_at[call.node] = self._now
             elif pending.within_s < math.inf and self.silent_s(call) > pending.within_s:

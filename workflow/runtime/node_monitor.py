@@ -5,6 +5,7 @@ Ray reports their failures late, as failures of actors, or by terminating the dr
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import re
@@ -24,12 +25,14 @@ from workflow.runtime.ray_private.fork_server import SERVER_MODULE
 from workflow.runtime.ray_private.worker_logs import WorkerLogs
 from workflow.runtime.store_reserve import StoreReserve
 from workflow.utils.limits import files_advice
-from workflow.utils.processes import is_alive, stat_path, state_code
+from workflow.utils.processes import stat_path, state_code
 
 log = logging.getLogger(__name__)
 
 EVERY_S = 0.25
-SUSPENDED_CHECKS = 20  # after which a process of the run's own Ray is continued
+THOROUGH_EVERY = 8  # rounds; the others leave out what is slow to read and not urgent
+SUSPENDED_CHECKS = 3  # thorough ones, after which a process of the run's own Ray is continued
+AMPLE_FILES = 4096  # unused ones, which a process does not open between two thorough rounds
 SPARE_FILES = 16  # that a last checkpoint needs
 FULL_BYTES = 2**20  # free space below which a file system explains a crash
 NODE_MODULE = "workflow.runtime.ray_node"
@@ -57,7 +60,8 @@ class NodeMonitor:
         self._suspended: Counter[str] = Counter()
         self._processes: dict[str, psutil.Process] = {}
         self._options: dict[str, str] = {}  # of the raylet
-        self._statm: int | None = None
+        self._statm: dict[str, int] = {}  # the open file of each process
+        self._has_ample_files = False
         self._reserve: StoreReserve | None = None
         self._workers: WorkerLogs | None = None
         self._failed_starts: deque[str] = deque(maxlen=1)
@@ -69,25 +73,21 @@ class NodeMonitor:
 
     def raylet_dead(self) -> bool:
         """Return whether the raylet has ended. This takes microseconds."""
-        if self._statm is not None and not self._raylet_dead:
-            try:
-                # A process that has exited has no memory. `stat` would add up all its threads.
-                self._raylet_dead = os.pread(self._statm, 2, 0) == b"0 "
-            except ProcessLookupError:
-                self._raylet_dead = True
+        if not self._raylet_dead:
+            self._raylet_dead = self._has_ended(RAYLET)
             if self._raylet_dead:
                 self.note(self._death(RAYLET))
         return self._raylet_dead
 
     def head_dead(self) -> bool:
         """Return whether a head that Billow started on this host has ended."""
-        return HEAD in self._processes and not is_alive(self._processes[HEAD].pid)
+        return self._has_ended(HEAD)
 
-    def check(self) -> None:
+    def check(self, *, thorough: bool = True) -> None:
         """Look for a problem now."""
-        if self._statm is not None and self.problem is None:
+        if self._statm and self.problem is None:
             with suppress(psutil.Error, OSError):  # the next check names a process that just ended
-                self.note(self._dead_process() or self._exhausted())
+                self.note(self._dead_process() or self._exhausted(thorough=thorough))
 
     def take_failed_start(self) -> str:
         """Return the report of a worker that has died while starting, once, or ""."""
@@ -104,9 +104,23 @@ class NodeMonitor:
         """Stop checking."""
         self._over.set()
         self._thread.join()
-        statm, self._statm = self._statm, None
-        if statm is not None:
-            os.close(statm)
+        while self._statm:
+            os.close(self._statm.popitem()[1])
+
+    def _add(self, name: str, process: psutil.Process) -> None:
+        statm = os.open(stat_path(process.pid).with_name("statm"), os.O_RDONLY)
+        if name in self._statm:  # the raylet's child only stands in for a fork
+            os.close(self._statm[name])
+        self._statm[name] = statm
+        self._processes[name] = process
+
+    def _has_ended(self, name: str) -> bool:
+        statm = self._statm.get(name)
+        try:
+            # A process that has exited has no memory. `stat` would add up all its threads.
+            return statm is not None and os.pread(statm, 2, 0) == b"0 "
+        except ProcessLookupError:
+            return True
 
     def _find(self, raylet_socket: str) -> None:
         raylets = (p for p in psutil.process_iter(["name"]) if p.info["name"] == RAYLET)
@@ -114,13 +128,14 @@ class NodeMonitor:
         raylet = next((p for p in raylets if option in _command(p)), None)
         if raylet is None:
             return
-        self._processes[RAYLET] = raylet
         self._options = dict(word.partition("=")[::2] for word in raylet.cmdline())
         self._reserve = StoreReserve(raylet.pid)
-        self._statm = os.open(stat_path(raylet.pid).with_name("statm"), os.O_RDONLY)
+        self._add(RAYLET, raylet)
         for child in [*raylet.children(), *(_forks() if self._own else ())]:
             command = " ".join(_command(child))
-            self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
+            for name, pattern in AGENTS.items():
+                if pattern.search(command):
+                    self._add(name, child)
         parent, session = raylet.parent(), f"--session-name={self._options.get('--session-name')}"
         self._in_job = parent is not None and NODE_MODULE in _command(parent)
         if self._own or not self._in_job:  # a job's node reports them itself
@@ -129,18 +144,21 @@ class NodeMonitor:
         if parent is not None and (self._own or self._in_job):
             for child in parent.children():
                 if child.name() == "gcs_server" and session in _command(child):
-                    self._processes[HEAD] = child
+                    self._add(HEAD, child)
 
     def _watch(self) -> None:
         spill, warned = Path(self._options.get("--fallback_directory", "")), False
-        while self._statm is not None and not self._over.wait(EVERY_S):
-            self.check()
+        rounds = itertools.count()
+        while self._statm and not self._over.wait(EVERY_S):
+            thorough = next(rounds) % THOROUGH_EVERY == 0
+            self.check(thorough=thorough)
             self._check_starts()
-            if self._own and not (warned or self.problem) and has_spilled(spill):
+            if not (self._own and thorough):
+                continue
+            if not (warned or self.problem) and has_spilled(spill):
                 warned = True
                 warn_of_memory(spill)
-            if self._own:
-                self._continue_suspended()
+            self._continue_suspended()
 
     def _check_starts(self) -> None:
         with suppress(OSError):  # the logs of another user's cluster
@@ -158,7 +176,7 @@ class NodeMonitor:
                     process.resume()
 
     def _dead_process(self) -> BillowError | None:
-        dead = [name for name, process in self._processes.items() if not is_alive(process.pid)]
+        dead = [name for name in self._processes if self._has_ended(name)]
         if dead and self.raylet_dead():  # the agents die with it
             return self._death(RAYLET)
         return self._death(dead[0]) if dead else None
@@ -174,19 +192,23 @@ class NodeMonitor:
             "from the last checkpoint."
         )
 
-    def _exhausted(self) -> MachineLimit | None:
+    def _exhausted(self, *, thorough: bool) -> MachineLimit | None:
         if self._reserve is not None and not self._reserve.renew():
             return self._store_full()
         spill = self._options.get("--fallback_directory")
-        why = self._out_of_files() or (spill and spill_problem(Path(spill)))
+        files = self._out_of_files() if thorough or not self._has_ample_files else ""
+        why = files or (spill and spill_problem(Path(spill)))
         return MachineLimit(why) if why else None
 
     def _out_of_files(self) -> str:
         named = {f"Ray's {name}": process for name, process in self._processes.items()}
+        self._has_ample_files = True
         for name, process in {"The driver": psutil.Process(), **named}.items():
             with suppress(psutil.AccessDenied):  # another user's cluster
                 limit, _ = process.rlimit(resource.RLIMIT_NOFILE)
-                if process.num_fds() > limit - SPARE_FILES:
+                unused = limit - process.num_fds()
+                self._has_ample_files &= unused > AMPLE_FILES
+                if unused < SPARE_FILES:
                     return f"{name} is running out of open files. {files_advice()}"
         return ""
 

@@ -205,15 +205,9 @@ class _Actor:
             self._meter.note(method, time.monotonic() - began)
         return returned
 
-    def gather(
-        self,
-        method: str,
-        most: int,
-        payloads: int,
-        wait_s: float,
-        arguments: Sequence[Any] = (),
-        patient: bool = False,
-    ) -> tuple[Any, ...]:
+    def gather(self, order: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Execute `order`: the arguments of `Executor.gather`, which Ray sends faster as one."""
+        method, most, payloads, wait_s, arguments, patient = order
         self._raise_late()
         if patient:
             self._heap.tidy()
@@ -695,7 +689,7 @@ class RayExecutor:
         patient: bool = False,
     ) -> ActorFuture:
         remote = node.engine.gather.options(num_returns=1 + most * payloads)
-        reference, *rest = remote.remote(method, most, payloads, wait_s, arguments, patient)
+        reference, *rest = remote.remote((method, most, payloads, wait_s, arguments, patient))
         each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
         return ActorFuture(node=node, method=method, reference=reference, payloads=each)
 
@@ -710,7 +704,8 @@ class RayExecutor:
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
-        refs = [*dict.fromkeys(call.reference for call in calls)]
+        # The calls to a node's learners share a reference, which is slow to hash.
+        refs = [*{id(call.reference): call.reference for call in calls}.values()]
         left_s = timeout_s
         while not (done := ray.wait(refs, timeout=min(left_s, REFRESH_S))[0]):
             left_s -= REFRESH_S
@@ -723,11 +718,14 @@ class RayExecutor:
             done, _ = ray.wait(refs, num_returns=len(refs), timeout=collect_s)
         self._report_problem()  # before the failures that it causes
         self._helpers.note_starts()
+        if not done:
+            return []
         there = set(done)
-        for call in calls:
-            if isinstance(call, RelayedCall) and call.reference in there:
+        completed = [call for call in calls if call.reference in there]
+        for call in completed:
+            if isinstance(call, RelayedCall):
                 self._relays.open(call)
-        return [call for call in calls if call.reference in there]
+        return [call for call in completed if call.reference in there]
 
     def result(self, call: ActorFuture) -> Any:
         self._require_raylet()

@@ -36,7 +36,10 @@ class Lasting:
 
 def test_what_takes_its_time_is_not_held_back_for_more(monkeypatch):
     FakeClock().install(monkeypatch, _Actor, Lasting)
-    assert [len(_Actor(Lasting, {"seconds": s}).gather("look", 9, 0, 1)[0]) for s in (0.05, 0)] == [
+    assert [
+        len(_Actor(Lasting, {"seconds": s}).gather(("look", 9, 0, 1, (), False))[0])
+        for s in (0.05, 0)
+    ] == [
         1,
         9,
     ]

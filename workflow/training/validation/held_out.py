@@ -21,7 +21,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -382,7 +382,7 @@ def _sample_metadata(sample: Sample) -> list[Any]:
 
 def _place(box: Box) -> list[Any]:
     """Return what locates a box in its simulation, as JSON-compatible values."""
-    return [box.domain and asdict(box.domain), box.tile]
+    return [box.domain and vars(box.domain), box.tile]
 
 
 def _placed(sample: Sample, place: Sequence[Any]) -> Sample:
