@@ -28,7 +28,7 @@ from workflow.runtime.executor import Executor
 from workflow.types import Array
 
 BATCH = 8
-ROUND = 200  # steps from the end of one checkpoint to the next; the first round is not measured
+ROUND = 200  # steps from one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
 NODE_PROCESSES = ("transform", "shard", "relay")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
@@ -114,10 +114,10 @@ def measure(case: Case, *, rounds: int) -> dict[str, float]:
     marks: dict[int, dict[str, float]] = {}  # by the step of a checkpoint
 
     def mark() -> None:
-        saved = run.checkpointer.saved_step if run.checkpointer else 0
-        if saved >= ROUND and saved not in marks:
-            marks[saved] = totals(run)
-        if saved >= last:
+        step = run.training.steps  # a block ends at each checkpoint
+        if step and step % ROUND == 0 and step not in marks:
+            marks[step] = totals(run)
+        if step >= last:
             raise Measured
 
     with tempfile.TemporaryDirectory() as name:
