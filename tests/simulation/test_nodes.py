@@ -11,11 +11,13 @@ from learners import replay
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
 from workflow.averaging import step_table
+from workflow.averaging.blocks import StepReport
 from workflow.recipes import BatchRecipe
 from workflow.state.step_log import read_step_log
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.batches import Batches
 from workflow.training.replay.shard_server import StepDraw
+from workflow.training.replay.shard_work import BatchRefs
 from workflow.types import Batch
 
 
@@ -59,6 +61,33 @@ def test_the_driver_reads_no_manifest_between_checkpoints(tmp_path, monkeypatch)
     assert summary["ledger"]["drawn"] == summary["training_steps"] * 4 * 2
 
 
+@pytest.mark.parametrize("learners", [4, 3])
+def test_one_reference_stands_for_consecutive_micro_batches(tmp_path, monkeypatch, learners):
+    sent, call = Counter(), SimulatedCluster.call
+
+    def counted(cluster, node, method, *arguments, **options):
+        if method == "train" and node.name == "learner-2":
+            sent.update(references=len(arguments[1].items))
+        return call(cluster, node, method, *arguments, **options)
+
+    monkeypatch.setattr(SimulatedCluster, "call", counted)
+    planned = schedule(4, settings=(f"learners.count={learners}",))
+    summary, _ = run(planned, tmp_path / "ranges")
+    if learners == 4:  # otherwise one learner has two micro-batches in each step
+        assert sent["references"] < 0.75 * summary["training_steps"]
+    monkeypatch.setattr(BatchRefs, "continues", lambda *steps: False)
+    singly, _ = run(planned, tmp_path / "singly")
+    assert summary["weights_digest"] == singly["weights_digest"]
+
+
+def test_a_table_returns_the_reports_and_has_details_only_where_a_row_lacks_room():
+    plain = StepReport(losses={"a": ({"total": 2.0, "mse": 1.0}, 0.1)}, totals=[2.0, 3.0])
+    full = replace(plain, lr=0.0, metrics={"norm": 4.0}, checksum=2.0**52 + 1)
+    reports = [plain, full, replace(full, metrics={"norm": np.nan}), replace(full, skipped="why")]
+    table = step_table.tabulate(reports)
+    assert ([*table], [*table.details]) == (reports, [2, 3])
+
+
 ALL_DIE = tuple(Fault(5, 0.0, f"learner-{i}", None) for i in range(4))
 
 
@@ -66,18 +95,19 @@ ALL_DIE = tuple(Fault(5, 0.0, f"learner-{i}", None) for i in range(4))
     "faults", [(), (Fault(5, 0.0, "shard-2", None),), ALL_DIE], ids=["none", "server", "learners"]
 )
 def test_summaries_give_the_ledger_and_the_weights_of_full_manifests(tmp_path, monkeypatch, faults):
-    summarised, _ = run(schedule(4, faults=faults), tmp_path / "summarised")
+    exact = ("learners.count=4", "transforms.count=2")  # a fault changes a collective's rounding
+    summarised, _ = run(schedule(4, faults=faults, settings=exact), tmp_path / "summarised")
     assert summarised["restarts"] == len(faults)
     periods = iter(range(10**9))
     monkeypatch.setattr(BatchScheduler, "_period", lambda feed: next(periods))
-    full, _ = run(schedule(4, nodes=0), tmp_path / "full")
+    full, _ = run(schedule(4, nodes=0, settings=exact), tmp_path / "full")
     assert summarised["ledger"] == full["ledger"]
     assert summarised["weights_digest"] == full["weights_digest"]
 
 
 def test_a_large_group_journals_the_same_losses_in_columns(tmp_path, monkeypatch):
     faults = (Fault(9, 0.0, "learner-1", None),)
-    singly, events = run(schedule(4), tmp_path / "singly")
+    singly, events = run(schedule(4, faults=faults), tmp_path / "singly")
     losses = [e for e in events if e["event"] == "learner/loss"]
     expected = {(e["step"], e["part"]): e["value"] for e in losses}
 

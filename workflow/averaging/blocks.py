@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from workflow.averaging.plans import Replica
@@ -164,7 +165,8 @@ class Block:
 
     @cached_property
     def _audited(self) -> bool:
-        return any(gradient.auditors for inputs in self.steps.values() for gradient in inputs)
+        distinct = (inputs for inputs, _ in groupby(self.steps.values()))
+        return any(gradient.auditors for inputs in distinct for gradient in inputs)
 
     def as_seen_by(self, rank: int) -> Block:
         """Return the block without the audits that other ranks carry out."""

@@ -415,8 +415,7 @@ class InFlight:
             iteration.add_samples(result, pack)
             iteration.description = result.description
             if self.ordered is None:  # otherwise they are frames, which the window may still drop
-                for key in result.made:
-                    self.outcomes.transformed(key)
+                self.outcomes.transformed(result.made)
 
         dropped = [item for item in result.dropped if item.key.box not in iteration.ended]
         iteration.ended.update(item.key.box for item in dropped)
@@ -461,7 +460,15 @@ class InFlight:
         iteration.unmatched = True
         self.outcomes.discarded([Dropped(key=key, by=by, reason=why) for key in keys])
 
-    def reassign(self, reader: str, why: str, positions: Mapping[str, int], hosts: Hosts) -> None:
+    def reassign(
+        self,
+        reader: str,
+        why: str,
+        positions: Mapping[str, int],
+        hosts: Hosts,
+        *,
+        rereads: bool = False,
+    ) -> None:
         """Give a failed reader's boxes to readers that have not reached their iteration.
 
         Args:
@@ -469,6 +476,8 @@ class InFlight:
             why: The reason to record for boxes that no other reader can reach.
             positions: The position of each reader that may take over.
             hosts: Their machines.
+            rereads: Whether a replacement of the same name starts at the first iteration. It gets
+                the remaining boxes, but only once, as they may be what crashes readers.
         """
         self.steady_deal = None
         for iteration in self._pending.values():
@@ -478,6 +487,10 @@ class InFlight:
                 for name, position in positions.items()
                 if position < iteration.position
             }
+            if boxes and not behind and rereads and reader not in iteration.retried:
+                iteration.waiting[reader] = boxes
+                iteration.retried.add(reader)
+                continue
             if not (boxes and behind):
                 self._lose(iteration, boxes, reader, why)
                 continue
@@ -593,8 +606,7 @@ class InFlight:
 
     def _record_windowed(self, iteration: InFlightIteration, result: OrderedResult) -> None:
         """Replace the prepared frames of an iteration with samples, and record their outcomes."""
-        for key in result.made:
-            self.outcomes.transformed(key)
+        self.outcomes.transformed(result.made)
         self.outcomes.dropped(result.dropped)
         arrived = {*result.made, *(item.key for item in result.dropped)}
         for key in sorted(set(iteration.made) - arrived):

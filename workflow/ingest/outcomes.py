@@ -34,11 +34,11 @@ class OutcomeLog:
         self.unusable = 0
         self._warned: set[tuple[str, str]] = set()
 
-    def transformed(self, key: Key) -> None:
-        """Record that a box was read and gave a sample."""
-        self._ledger.sampled(key)
-        self.received += 1
-        self.samples += 1
+    def transformed(self, keys: Sequence[Key]) -> None:
+        """Record that boxes were read and gave samples."""
+        self._ledger.sampled(keys)
+        self.received += len(keys)
+        self.samples += len(keys)
 
     def dropped(self, dropped: Sequence[Dropped]) -> None:
         """Record boxes for which a reader or the time window returned no sample."""
@@ -56,10 +56,9 @@ class OutcomeLog:
         """Record boxes that the driver drops without a result. The journal gets a line a reason."""
         by_reason: dict[tuple[str, str], list[Key]] = {}
         for item in dropped:
-            self._ledger.received(item.key)
-            self._ledger.end(item.key, BoxOutcome.DROPPED, by=item.by, why=item.reason)
             by_reason.setdefault((item.by, item.reason), []).append(item.key)
         for (by, why), keys in by_reason.items():
+            self._ledger.dropped(keys, by=by, why=why)
             intended = by in (BY_CHOICE, BY_STREAM_JOIN) or why.startswith(NO_WINDOW)
             if not intended:
                 self._warn_once(by, why, keys[0].iteration)

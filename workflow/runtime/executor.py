@@ -83,6 +83,10 @@ class RefItem(NamedTuple):
     position: Hashable
 
 
+class RefItems(RefItem):
+    """An item that is a list. In a `RefList`, it stands for all elements of that list."""
+
+
 @dataclass(eq=False)
 class SharedArgument:
     """A value without references that many calls receive. An executor serialises it only once."""
@@ -91,10 +95,13 @@ class SharedArgument:
     serialised: Any = None
 
 
+# For each entry of a `RefList`: the index of its flat argument, the position in that or None, and
+# whether it is `RefItems`.
+Selection = list[tuple[int, Hashable, bool]]
 # How to rebuild an argument: None for a plain one, or the number of flat arguments and whether to
-# concatenate them. If it has `RefItem`s, a third entry selects from those: for each value, the
-# argument's index and the position in it or None. A lone `RefItem` has None as its second entry.
-Span = tuple[int, bool] | tuple[int, bool | None, list[tuple[int, Hashable]]] | None
+# concatenate them. If it has `RefItem`s, a third entry selects from those. A lone `RefItem` has
+# None as its second entry.
+Span = tuple[int, bool] | tuple[int, bool | None, Selection] | None
 
 
 def unflatten(arguments: Sequence[Any], spans: Sequence[Span]) -> list[Any]:
@@ -108,12 +115,20 @@ def unflatten(arguments: Sequence[Any], spans: Sequence[Span]) -> list[Any]:
         length, joined = span[:2]
         listed = [next(items) for _ in range(length)]
         if len(span) == 3:
-            listed = [listed[i] if at is None else listed[i][at] for i, at in span[2]]
+            listed = _selected(listed, span[2])
         if joined is None:
             arranged.append(listed[0])
         else:
             arranged.append([x for part in listed for x in part] if joined else listed)
     return arranged
+
+
+def _selected(values: Sequence[Any], selection: Selection) -> list[Any]:
+    selected: list[Any] = []
+    for index, position, is_list in selection:
+        value = values[index] if position is None else values[index][position]
+        selected += value if is_list else [value]
+    return selected
 
 
 def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[Span]]:
@@ -122,12 +137,12 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[Span]]:
     spans: list[Span] = []
     for argument in arguments:
         if isinstance(argument, RefItem):
-            spans.append((1, None, [(0, argument.position)]))
+            spans.append((1, None, [(0, argument.position, False)]))
             flat.append(argument.reference)
         elif not isinstance(argument, RefList):
             spans.append(None)
             flat.append(argument.value if isinstance(argument, SharedArgument) else argument)
-        elif RefItem in map(type, argument.items):
+        elif any(isinstance(item, RefItem) for item in argument.items):
             references, selection = _distinct(argument.items)
             spans.append((len(references), isinstance(argument, ConcatRefs), selection))
             flat.extend(references)
@@ -137,7 +152,7 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[Span]]:
     return flat, spans
 
 
-def _distinct(items: Sequence[Any]) -> tuple[list[Any], list[tuple[int, Hashable]]]:
+def _distinct(items: Sequence[Any]) -> tuple[list[Any], Selection]:
     """Return references, of which neighbouring `RefItem`s share one, and each item's place."""
     references: list[Any] = []
     selection = []
@@ -145,7 +160,7 @@ def _distinct(items: Sequence[Any]) -> tuple[list[Any], list[tuple[int, Hashable
         reference, position = item if isinstance(item, RefItem) else (item, None)
         if not references or references[-1] is not reference:
             references.append(reference)
-        selection.append((len(references) - 1, position))
+        selection.append((len(references) - 1, position, isinstance(item, RefItems)))
     return references, selection
 
 

@@ -14,213 +14,44 @@ The ledger also counts boxes produced, received and transformed, samples drawn a
 the reservoir, and bytes published, read and kept. It does not balance if a box has no outcome or
 several, or if a reader counted boxes that were never entered.
 
-Only recently used entries are objects. The others are compressed but keep their outcomes, so a
-contradiction is detected however late it comes. `LedgerTable` and `restore_ledger` convert the
-ledger to and from arrays for checkpoints.
+Every entry keeps its outcomes, so a contradiction is detected however late it comes. A method that
+takes several keys is fastest with a `BoxSet`. `LedgerTable` and `restore_ledger` convert the ledger
+to and from arrays for checkpoints.
 """
 
 from __future__ import annotations
 
-import enum
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from functools import cache, partial
-from itertools import filterfalse, repeat
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from itertools import repeat
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import CheckpointError
+from workflow.state.box_sets import BoxSet
 from workflow.state.checkpoint import decode_json, encode_json
-from workflow.state.packed_map import PackedMap
+from workflow.state.ledger_entries import (
+    PRODUCED,
+    RECEIVED,
+    TRANSFORMED,
+    Fates,
+    LedgerEntries,
+    entry_of,
+)
+from workflow.state.ledger_entries import BoxOutcome as BoxOutcome
+from workflow.state.ledger_entries import LedgerEntry as LedgerEntry
 from workflow.types import Array, Key
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
 PASSED_OVER = "its queue dropped it, or no reader was there"
 
-COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
-PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
-FLAG_VALUES = 8  # a packed entry is flags + FLAG_VALUES * the number of its outcomes
-RECENT, LEAST_RECENT = 8192, 2048  # bounds on the entries that are kept as objects
+COLUMNS = 7  # of an older checkpoint's rows: stream, iteration, box, flags, drawn, replayed, ends
+LEAST_IN_USE = 2048  # see `Ledger`
 
-
-class BoxOutcome(enum.Enum):
-    BEFORE_JOIN = "before_join"
-    LOST = "lost"
-    UNREAD = "unread"
-    DROPPED = "dropped"
-    HELD_OUT = "held_out"
-    TRAINED = "trained"
-    UNTRAINED = "untrained"
-
-
-Outcome = tuple[BoxOutcome, str, str]  # (fate, by whom, why)
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
 UPDATE_LOST = (BoxOutcome.UNTRAINED, "run", "its updates were lost with the learners")
-
-
-@dataclass
-class LedgerEntry:
-    """The history of one box.
-
-    Only entries from older checkpoints count `drawn` and `replayed`; the ledger keeps totals.
-    """
-
-    produced: bool = False  # reported by the producer, or implied by receiving it
-    received: bool = False
-    transformed: bool = False
-    drawn: int = 0
-    replayed: int = 0
-    fates: list[Outcome] = field(default_factory=list)
-
-
-def _unpack(flags: int, fates: Iterable[Outcome], drawn: int = 0, replayed: int = 0) -> LedgerEntry:
-    stages = bool(flags & PRODUCED), bool(flags & RECEIVED), bool(flags & TRANSFORMED)
-    return LedgerEntry(*stages, drawn, replayed, [*fates])
-
-
-class LedgerEntries(Mapping[Key, LedgerEntry]):
-    """All entries of a ledger. Lookups may return copies; use `edit` to change an entry."""
-
-    def __init__(self, in_use: int | None = None) -> None:
-        # Beyond this many recent entries, the oldest eighth is packed.
-        self._limit = RECENT if in_use is None else min(RECENT, max(LEAST_RECENT, 2 * in_use))
-        self.recent: OrderedDict[Key, LedgerEntry] = OrderedDict()  # least recently used first
-        self.changed: set[Key] = set()  # recent entries, since the last checkpoint
-        self.packed = PackedMap()  # a recent entry supersedes its row here
-        self.drawn = self.replayed = 0  # totals, without the counts of recent entries
-        self.streams: dict[str, int] = {}
-        self.ends: list[tuple[Outcome, ...]] = []  # the distinct values of `fates`
-        self._end_numbers: dict[tuple[Outcome, ...], int] = {}
-        self._loaded: dict[Key, int] = {}  # packed values of recent entries
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
-
-    def __iter__(self) -> Iterator[Key]:
-        names, make = [*self.streams], partial(tuple.__new__, Key)  # thrice as fast as Key()
-        for columns in self.packed.pages():
-            streams, iterations, boxes = columns[:3].tolist()
-            yield from map(
-                make, zip(map(names.__getitem__, streams), iterations, boxes, strict=True)
-            )
-        yield from (key for key in self.recent if key not in self._loaded)
-
-    def __getitem__(self, key: Key) -> LedgerEntry:
-        if key in self.recent:
-            return self.recent[key]
-        if (value := self._packed_value(key)) is None:
-            raise KeyError(key)
-        return self._from_value(value)
-
-    def select(self, wanted: Callable[[LedgerEntry], object]) -> Iterator[tuple[Key, LedgerEntry]]:
-        """Yield the wanted entries, decoding only their pages. Do not edit entries meanwhile."""
-        names = [*self.streams]
-        shared = cache(self._from_value)
-        fits = cache(lambda value: bool(wanted(shared(value))))
-        for stream, iteration, box, value in self.packed.rows(lambda group: fits(group.value)):
-            if fits(value) and (key := Key(names[stream], iteration, box)) not in self.recent:
-                yield key, shared(value)
-        yield from ((key, entry) for key, entry in self.recent.items() if wanted(entry))
-
-    def counted(self) -> Iterator[tuple[str, LedgerEntry, int]]:
-        """Yield (stream, entry, number of boxes that have it), which cover every box once."""
-        names = [*self.streams]
-        counts = Counter[tuple[str, int]]()
-        for group in self.packed.groups():
-            counts[names[group.stream], group.value] += group.rows
-        counts -= Counter((key.stream, value) for key, value in self._loaded.items())
-        yield from ((stream, self._from_value(value), n) for (stream, value), n in counts.items())
-        yield from ((key.stream, entry, 1) for key, entry in self.recent.items())
-
-    def iterations(self, stream: str, *, received: bool = False) -> Array:
-        """Return the sorted iteration numbers of a stream's boxes, or of the received ones."""
-        number = self.streams.get(stream)
-        flag = RECEIVED * received
-        recent = (key for key, entry in self.recent.items() if entry.received or not received)
-        found = [np.array([key.iteration for key in recent if key.stream == stream], np.int64)]
-        for columns in self.packed.pages(lambda group: group.stream == number):
-            some = columns[1, (columns[0] == number) & (columns[3] & flag == flag)]
-            found.append(some[np.diff(some, prepend=some[:1] - 1) != 0])
-        return np.unique(np.concatenate(found))
-
-    def boxes(self, stream: str, iteration: int) -> list[int]:
-        """Return the sorted box indices of one iteration."""
-        number = self.streams.get(stream)
-        rows = self.packed.rows(lambda g: g.stream == number and g.first <= iteration <= g.last)
-        packed = {row[2] for row in rows if row[:2] == [number, iteration]}
-        return sorted(packed | {key.box for key in self.recent if key[:2] == (stream, iteration)})
-
-    def is_produced(self, key: Key) -> bool:
-        """Return whether a box is known and was produced, without making its entry a recent one."""
-        if (entry := self.recent.get(key)) is not None:
-            return entry.produced
-        return bool((self._packed_value(key) or 0) & PRODUCED)
-
-    def load_packed(
-        self, state: Mapping[str, Array], streams: list[str], ends: list[tuple[Outcome, ...]]
-    ) -> None:
-        """Take over the packed entries of a checkpoint, with the tables that they refer to."""
-        self.streams = {name: i for i, name in enumerate(streams)}
-        self.ends = ends
-        self._end_numbers = {end: i for i, end in enumerate(ends)}
-        self.drawn, self.replayed = state["draws"].tolist()
-        self.packed.load_state(state)
-        self._count = sum(boxes for _, _, boxes in self.counted())
-
-    def remove_packed(self, keys: Collection[Key]) -> None:
-        """Remove packed entries that are not recent."""
-        self.packed.remove((self.streams[key.stream], key.iteration, key.box) for key in keys)
-        self._count -= len(keys)
-
-    def edit(self, key: Key) -> LedgerEntry:
-        """Return a box's entry, creating it if needed. It can be changed until the next call."""
-        key = key if type(key) is Key else Key(*key)
-        self.changed.add(key)
-        if (entry := self.recent.get(key)) is not None:
-            self.recent.move_to_end(key)
-            return entry
-        if len(self.recent) >= self._limit:
-            self._pack_oldest()
-        if (value := self._packed_value(key)) is None:
-            entry = LedgerEntry()
-            self._count += 1
-        else:
-            entry = self._from_value(value)
-            self._loaded[key] = value
-        self.recent[key] = entry
-        return entry
-
-    def row(self, key: Key, entry: LedgerEntry) -> tuple[int, ...]:
-        """Encode an entry as COLUMNS integers, adding its text to `streams` and `ends`."""
-        flags = (
-            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
-        )
-        stream = self.streams.setdefault(key.stream, len(self.streams))
-        end = self._end_numbers.setdefault(tuple(entry.fates), len(self.ends))
-        if end == len(self.ends):
-            self.ends.append(tuple(entry.fates))
-        return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
-
-    def _packed_value(self, key: Key) -> int | None:
-        return self.packed.get((self.streams.get(key[0], -1), key[1], key[2]))
-
-    def _from_value(self, value: int) -> LedgerEntry:
-        return _unpack(value % FLAG_VALUES, self.ends[value // FLAG_VALUES])
-
-    def _pack_oldest(self) -> None:
-        values = {}
-        for _ in range(self._limit // 8):
-            key, entry = self.recent.popitem(last=False)
-            self.changed.discard(key)
-            stream, iteration, box, flags, drawn, replayed, end = self.row(key, entry)
-            self.drawn += drawn
-            self.replayed += replayed
-            if (value := flags + FLAG_VALUES * end) != self._loaded.pop(key, None):
-                values[stream, iteration, box] = value
-        self.packed.update(values)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -289,11 +120,11 @@ class Balance:
 class Ledger:
     """Tracks every box. The driver updates it from the actors' result metadata.
 
-    `in_use` is the number of boxes that replay can hold, whose entries change often.
+    `in_use` is the number of boxes that replay can hold, which are trained on again and again.
     """
 
     def __init__(self, in_use: int | None = None) -> None:
-        self.entries = LedgerEntries(in_use)
+        self.entries = LedgerEntries()
         self.bytes = ByteCounts()  # of the iterations passed on to training
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
         self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()
@@ -302,23 +133,28 @@ class Ledger:
         self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> position
         self._reported: dict[Key, tuple[BoxOutcome, str]] = {}  # by the producer
         # Boxes that are known to be trained. Most draws are of these, and need no entry.
-        self._trained: set[Key] = set()
-        self._trained_limit = 2 * max(in_use or 0, LEAST_RECENT)
+        self._trained = BoxSet()
+        self._trained_limit = 2 * max(in_use or 0, LEAST_IN_USE)
 
     def take_changed(self) -> set[Key]:
         """Return and reset the set of recent boxes changed since the last call."""
-        changed = self.entries.changed
-        self.entries.changed = set()
+        changed = set(self.entries.changed)
+        self.entries.changed = BoxSet()
         return changed
 
     def enter(self, key: Key, entry: LedgerEntry) -> None:
         """Restore a box's entry from a checkpoint."""
-        self._trained.discard(key)
-        self.entries.edit(key)
-        self.entries.recent[key] = entry
+        self._trained = BoxSet()
+        self.entries.put(key, entry)
+
+    def _flag(self, keys: Iterable[Key], added: int) -> None:
+        self.entries.change(keys, lambda flags, fates: (flags | added, fates))
+
+    def _change_fates(self, keys: Iterable[Key], change: Callable[[Fates], Fates]) -> BoxSet:
+        return self.entries.change(keys, lambda flags, fates: (flags, change(fates)))
 
     def produced(self, key: Key) -> None:
-        self.entries.edit(key).produced = True
+        self._flag([key], PRODUCED)
 
     def published(self, key: Key) -> None:
         """Enter a box from its producer's journal. Call this in the order of the stream."""
@@ -354,62 +190,69 @@ class Ledger:
 
     def received(self, key: Key) -> None:
         """Record that a transform actor read a box, which implies that it was produced."""
-        entry = self.entries.edit(key)
-        entry.produced = entry.received = True
+        self._flag([key], PRODUCED | RECEIVED)
 
-    def sampled(self, key: Key) -> None:
-        """Record that a box was received and transformed."""
-        entry = self.entries.edit(key)
-        entry.produced = entry.received = entry.transformed = True
+    def sampled(self, keys: Iterable[Key]) -> None:
+        """Record that boxes were received and transformed."""
+        self._flag(keys, PRODUCED | RECEIVED | TRANSFORMED)
+
+    def dropped(self, keys: Iterable[Key], *, by: str, why: str) -> None:
+        """Record that boxes were received and discarded."""
+        outcome = BoxOutcome.DROPPED, by, why
+        added = PRODUCED | RECEIVED
+        self.entries.change(keys, lambda flags, fates: (flags | added, (*fates, outcome)))
+
+    def held_out(self, keys: Iterable[Key]) -> None:
+        """Record that samples are used for validation."""
+        self._change_fates(keys, lambda fates: (*fates, (BoxOutcome.HELD_OUT, "", "")))
 
     def transformed(self, key: Key, *, kept: bool = True) -> None:
-        self.entries.edit(key).transformed = kept
+        if kept:
+            self._flag([key], TRANSFORMED)
+        else:
+            self.entries.change([key], lambda flags, fates: (flags & ~TRANSFORMED, fates))
 
     def end(self, key: Key, fate: BoxOutcome, *, by: str = "", why: str = "") -> None:
         """Record a box's outcome. Give `by` and `why` for LOST, DROPPED and UNTRAINED."""
-        self.entries.edit(key).fates.append((fate, by, why))
+        self._change_fates([key], lambda fates: (*fates, (fate, by, why)))
 
     def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> list[Key]:
         """Record the recent and replayed samples of an applied update; return those first used."""
-        recent = [*map(Key._make, now)]
         older = [*map(Key._make, replayed)]
-        return self.trained_on(recent + older, drawn=len(recent + older), replayed=len(older))
+        keys = [*map(Key._make, now), *older]
+        first_used = set(self.trained_on(keys, drawn=len(keys), replayed=len(older)))
+        return [key for key in dict.fromkeys(keys) if key in first_used]
 
-    def trained_on(self, keys: Iterable[Key], *, drawn: int, replayed: int) -> list[Key]:
+    def trained_on(self, keys: Iterable[Key], *, drawn: int, replayed: int) -> BoxSet:
         """Like `trained`, given the counts. `keys` may omit samples that were trained on before."""
         self.entries.drawn += drawn
         self.entries.replayed += replayed
-        if len(self._trained) > self._trained_limit:
-            self._trained.clear()
-        first_used = []
-        for key in filterfalse(self._trained.__contains__, keys):
-            self._trained.add(key)
-            fates = self.entries.edit(key).fates
-            if WAS_TRAINED not in fates:
-                fates.append(WAS_TRAINED)
-                first_used.append(key)
-        return first_used
+        if len(self._trained.masks) > self._trained_limit:
+            self._trained = BoxSet()
+        new = BoxSet.of(keys) - self._trained
+        self._trained |= new
+        return self._change_fates(
+            new, lambda fates: fates if WAS_TRAINED in fates else (*fates, WAS_TRAINED)
+        )
 
     def withdraw(self, first_used: Iterable[Key], *, drawn: int, replayed: int) -> None:
         """Undo `trained` for an update that was lost, given its result and its sample counts."""
         self.entries.drawn -= drawn
         self.entries.replayed -= replayed
-        for key in first_used:
-            self._trained.discard(key)
-            fates = self.entries.edit(key).fates
-            fates[fates.index(WAS_TRAINED)] = UPDATE_LOST
+        self._trained = BoxSet()
+        self._change_fates(
+            first_used, lambda fates: tuple(UPDATE_LOST if f == WAS_TRAINED else f for f in fates)
+        )
 
     def untrained(self, keys: Iterable[Key], *, by: str, why: str) -> None:
         """Mark discarded samples as untrained, unless they already have an outcome."""
-        for key in keys:
-            if not self.entries.edit(key).fates:
-                self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
+        self._change_fates(keys, lambda fates: fates or ((BoxOutcome.UNTRAINED, by, why),))
 
     def readmit(self, keys: Iterable[Key]) -> None:
         """Withdraw the outcome UNTRAINED of samples that are drawn again after a rollback."""
-        for key in keys:
-            fates = self.entries.edit(key).fates
-            fates[:] = [fate for fate in fates if fate[0] is not BoxOutcome.UNTRAINED]
+        self._change_fates(
+            keys, lambda fates: tuple(f for f in fates if f[0] is not BoxOutcome.UNTRAINED)
+        )
 
     def without_end(self) -> list[Key]:
         """Return the boxes that have no outcome yet."""
@@ -493,13 +336,12 @@ class Ledger:
                     reasons[f"{fate.value}: {by}: {why}"] += boxes
         for key, entry in self.entries.select(_problem):
             wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {_problem(entry)}")
-        recent = self.entries.recent.values()
         return Balance(
             produced=produced,
             received=received,
             transformed=transformed,
-            drawn=self.entries.drawn + sum(e.drawn for e in recent),
-            replayed=self.entries.replayed + sum(e.replayed for e in recent),
+            drawn=self.entries.drawn,
+            replayed=self.entries.replayed,
             fates=dict(fates),
             reasons=dict(reasons),
             open=tuple(wrong),
@@ -524,28 +366,21 @@ def _problem(entry: LedgerEntry) -> str:
 
 
 class LedgerTable:
-    """Encodes a ledger for checkpoints. Packed entries are stored as they are."""
-
-    def __init__(self) -> None:
-        self._rows: dict[Key, tuple[int, ...]] = {}  # of the previous call
+    """Encodes a ledger for checkpoints."""
 
     def of(self, ledger: Ledger) -> dict[str, Array]:
         """Return the ledger as arrays.
 
-        "boxes" (n, 7) holds the recent entries, and "pages", "page_bytes" and "draws" (2,) the
-        packed ones. "streams" and "ends" are JSON lookup tables, and "bytes" has shape (3,).
+        "pages", "page_bytes" and "draws" (2,) hold the entries. "boxes" (n, 7) has further ones
+        only in older checkpoints. "streams" and "ends" are JSON lookup tables, and "bytes" has
+        shape (3,).
         """
         entries = ledger.entries
-        for key in ledger.take_changed():
-            self._rows.pop(key, None)
-        self._rows = {
-            key: self._rows.get(key) or entries.row(key, entry)
-            for key, entry in entries.recent.items()
-        }
+        pages = entries.packed().state()
         ends = [[(fate.value, by, why) for fate, by, why in end] for end in entries.ends]
         return {
-            "boxes": np.array([*self._rows.values()], np.int64).reshape(-1, COLUMNS),
-            **entries.packed.state(),
+            "boxes": np.empty((0, COLUMNS), np.int64),
+            **pages,
             "draws": np.array([entries.drawn, entries.replayed], np.int64),
             "streams": encode_json([*entries.streams]),
             "ends": encode_json(ends),
@@ -575,15 +410,15 @@ def restore_ledger(
         left_out: set[Key] = set()
         if "draws" in state:  # since checkpoint format 3
             ledger.entries.load_packed(state, streams, fates)
-            rows = ledger.entries.packed.rows(
+            rows = ledger.entries.packed().rows(
                 lambda group: not accepts_all(streams[group.stream], group.first, group.last)
             )
             keys = (Key(streams[stream], iteration, box) for stream, iteration, box, _ in rows)
             left_out = {key for key in keys if not until(key)}
-            ledger.entries.remove_packed(left_out)
+            ledger.entries.remove(left_out)
         for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
             if until(key := Key(streams[stream], iteration, box)):
-                ledger.enter(key, _unpack(flags, fates[end], drawn, replayed))
+                ledger.enter(key, entry_of(flags, fates[end], drawn, replayed))
             else:
                 left_out.add(key)
         ledger.bytes = ByteCounts(

@@ -1,4 +1,4 @@
-"""A compressed, sorted map from three integers to one, which holds the ledger's older entries.
+"""A compressed, sorted map from three integers to one, which holds the ledger's entries.
 
 Rows are kept in sorted pages. A page stores the differences between consecutive keys, which repeat
 in a simulation's output and so compress to almost nothing. A lookup decompresses one page.
@@ -40,31 +40,32 @@ class PackedMap:
         self._groups: list[list[Group] | None] = []  # of each page, once they were needed
         self._lasts: dict[int, Index] = {}  # no key of a stream is larger
 
-    def get(self, key: Index) -> int | None:
-        """Return the value of a key, or None."""
-        if key > self._lasts.get(key[0], ()):
-            return None
-        columns = _decode(self._pages[self._page_of(key)])
-        low, high = 0, columns.shape[1]
-        for axis, number in enumerate(key):
-            column = columns[axis].data
-            low = bisect_left(column, number, low, high)
-            high = bisect_right(column, number, low, high)
-        return int(columns[3, low]) if low < high else None
+    def between(self, stream: int, iteration: int, first: int, last: int) -> dict[int, int]:
+        """Return the values of an iteration's boxes from `first` to `last`, by box."""
+        lowest = stream, iteration, first
+        found: dict[int, int] = {}
+        if lowest > self._lasts.get(stream, ()):
+            return found
+        highest = stream, iteration, last
+        for page in range(self._page_of(lowest), self._page_of(highest) + 1):
+            columns = _decode(self._pages[page])
+            start, stop = _bounds(columns, lowest, highest)
+            found.update(columns[2:, start:stop].T.tolist())
+        return found
 
-    def update(self, values: Mapping[Index, int]) -> None:
-        """Add or replace rows, rewriting each affected page once."""
-        groups = [(page, [*keys]) for page, keys in groupby(sorted(values), self._page_of)]
-        for page, keys in reversed(groups):  # splitting a page renumbers the later ones
-            for key in keys:
-                self._lasts[key[0]] = max(self._lasts.get(key[0], key), key)
-            columns = np.array([(*key, values[key]) for key in keys], np.int64).T
+    def update(self, columns: Array) -> None:
+        """Add or replace rows, given as columns (4, rows). Each affected page is rewritten once."""
+        columns = np.ascontiguousarray(_in_order(columns))
+        self._note_lasts(columns)
+        stop = columns.shape[1]
+        while stop:  # backwards, as splitting a page renumbers the later ones
+            page = self._page_of(tuple(columns[:3, stop - 1].tolist()))
+            start = _bounds(columns, self._firsts[page], self._firsts[page])[0] if page else 0
+            rows = columns[:, start:stop]
             if self._pages:
-                columns = np.concatenate([columns, _decode(self._pages[page])], axis=1)
-                columns = columns[:, np.lexsort(columns[2::-1])]  # stable, so new rows come first
-                columns = columns[:, np.append(True, np.diff(columns[:3]).any(axis=0))]
-            parts = np.array_split(columns, max(1, columns.shape[1] // PAGE_ROWS), axis=1)
-            self._replace(page, parts)
+                rows = _in_order(np.concatenate([rows, _decode(self._pages[page])], axis=1))
+            self._replace(page, np.array_split(rows, max(1, rows.shape[1] // PAGE_ROWS), axis=1))
+            stop = start
 
     def remove(self, keys: Iterable[Index]) -> None:
         """Remove rows, rewriting each affected page once."""
@@ -112,8 +113,13 @@ class PackedMap:
             self._pages.append(packed)
             self._firsts.append(tuple(columns[:3, 0].tolist()))
             self._groups.append(_grouped(columns))
-            ends = np.append(columns[0, 1:] != columns[0, :-1], True)
-            self._lasts |= {key[0]: tuple(key) for key in columns[:3, ends].T.tolist()}
+            self._note_lasts(columns)
+
+    def _note_lasts(self, columns: Array) -> None:
+        ends = np.append(columns[0, 1:] != columns[0, :-1], True)
+        for stream, iteration, box in columns[:3, ends].T.tolist():
+            key = stream, iteration, box
+            self._lasts[stream] = max(self._lasts.get(stream, key), key)
 
     def _replace(self, page: int, parts: Sequence[Array]) -> None:
         self._pages[page : page + 1] = map(_encode, parts)
@@ -127,6 +133,22 @@ class PackedMap:
 
     def _page_of(self, key: Index) -> int:
         return max(0, bisect_right(self._firsts, key) - 1)
+
+
+def _in_order(columns: Array) -> Array:
+    """Sort rows by their keys, and keep the first of those that have the same."""
+    columns = columns[:, np.lexsort(columns[2::-1])]  # stable
+    return columns[:, np.append(True, np.diff(columns[:3]).any(axis=0))]
+
+
+def _bounds(columns: Array, lowest: Index, highest: Index) -> tuple[int, int]:
+    """Return where the sorted rows between two keys of one iteration start and stop."""
+    start, stop = 0, columns.shape[1]
+    for axis in range(3):
+        column = columns[axis].data
+        start = bisect_left(column, lowest[axis], start, stop)
+        stop = bisect_right(column, highest[axis], start, stop)
+    return start, stop
 
 
 def _grouped(columns: Array) -> list[Group]:

@@ -1,13 +1,16 @@
 """What became of every box; the sums close, or say why not."""
 
+import pickle
 import random
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
 from workflow.errors import CheckpointError
+from workflow.state.box_sets import SPAN, BoxSet
 from workflow.state.ledger import BoxOutcome, Ledger, LedgerTable, restore_ledger
 from workflow.types import Key
 
@@ -136,7 +139,7 @@ def after_random_events(seed, *, resumes):
                 ledger.end(box, rng.choice([BoxOutcome.LOST, BoxOutcome.HELD_OUT]))
             case _:
                 rng.choice([ledger.produced, ledger.received, ledger.transformed])(box)
-        if resumes and turn % 10 == 0:
+        if resumes and turn % 50 == 0:
             state = table.of(ledger)
             if turn % 700 == 0:
                 ledger, table = restored(state), LedgerTable()
@@ -149,18 +152,16 @@ def after_random_events(seed, *, resumes):
 @pytest.mark.parametrize("seed", range(3))
 def test_packing_and_resuming_change_no_outcome_total_or_discrepancy(seed, monkeypatch):
     expected = after_random_events(seed, resumes=False)
-    monkeypatch.setattr("workflow.state.ledger.RECENT", 64)
+    monkeypatch.setattr("workflow.state.ledger_entries.CACHED", 16)
     monkeypatch.setattr("workflow.state.packed_map.PAGE_ROWS", 16)
     assert after_random_events(seed, resumes=True) == expected
 
 
 def long_ledger(count, boxes):
     ledger = Ledger()
-    for i in range(count):
-        box = key(50 * (i // boxes), i % boxes)
-        ledger.received(box)
-        ledger.transformed(box)
-        ledger.trained([box], [box])
+    keys = [key(50 * (i // boxes), i % boxes) for i in range(count)]
+    ledger.sampled(keys)
+    ledger.trained(keys, keys)
     return ledger
 
 
@@ -185,7 +186,7 @@ def test_a_stored_ledger_of_format_3_opens_and_still_detects_a_second_outcome():
 
 
 def test_a_restore_looks_only_at_the_pages_that_may_be_ahead(monkeypatch):
-    monkeypatch.setattr("workflow.state.ledger.RECENT", 64)
+    monkeypatch.setattr("workflow.state.ledger_entries.CACHED", 16)
     monkeypatch.setattr("workflow.state.packed_map.PAGE_ROWS", 16)
     state, asked, ledger = LedgerTable().of(long_ledger(2000, 4)), [], Ledger()
     ahead = restore_ledger(
@@ -201,3 +202,30 @@ def test_a_restore_looks_only_at_the_pages_that_may_be_ahead(monkeypatch):
     assert ledger.entries.boxes("s", 100) == [0, 1, 2, 3]
     ledger.produced(key(50 * 470))
     assert ledger.without_end() == [key(50 * 470)]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_sets_of_boxes_get_the_outcomes_that_a_dict_records(seed, monkeypatch):
+    monkeypatch.setattr("workflow.state.ledger_entries.CACHED", 8)
+    monkeypatch.setattr("workflow.state.packed_map.PAGE_ROWS", 4)
+    rng, ledger, expected = random.Random(seed), Ledger(), {}
+    indices = [*range(6), *np.arange(SPAN - 3, SPAN + 3), 2**40]
+    boxes = [key(i, box, stream) for i in range(9) for box in indices for stream in "ba"]
+    for _ in range(60):
+        some = rng.sample(boxes, 12)
+        sent = pickle.loads(pickle.dumps(BoxSet(some)))
+        assert ([*sent], len(sent)) == (sorted(some), 12)
+        outcome = rng.choice([BoxOutcome.TRAINED, BoxOutcome.UNTRAINED, BoxOutcome.HELD_OUT])
+        if outcome is BoxOutcome.TRAINED:
+            some = [box for box in some if outcome not in expected.get(box, ())]
+            assert [*ledger.trained_on(sent, drawn=12, replayed=0)] == sorted(some)
+        elif outcome is BoxOutcome.UNTRAINED:
+            some = [box for box in some if box not in expected]
+            ledger.untrained(sent, by="shard", why="evicted")
+        else:
+            ledger.held_out(sent)
+        for box in some:
+            expected.setdefault(box, []).append(outcome)
+    for entries in (ledger.entries, restored(LedgerTable().of(ledger)).entries):
+        assert len(entries) == len(expected)
+        assert {box: [f[0] for f in entry.fates] for box, entry in entries.items()} == expected

@@ -10,10 +10,11 @@ import logging
 import math
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, pairwise
+from operator import itemgetter
 from typing import Any
 
 from workflow.averaging.blocks import (
@@ -561,15 +562,37 @@ def _inputs_by_rank(assignment: Assignment, steps: Sequence[PreparedStep]) -> li
     """Return references to each rank's micro-batches or voted gradients, in the block's order."""
     vote = assignment.vote
     references: list[list[Any]] = [[] for _ in assignment.nodes]
-    for step, inputs in zip(steps, assignment.block.steps.values(), strict=False):
+    for step, inputs, count in _alike_steps(assignment.block, steps):
         for gradient in inputs:
             if vote is None:
-                reference = step.batches[gradient.part]
+                reference = step.batches.consecutive(gradient.part, count)
             else:
                 reference = vote.gradients[gradient.name].payloads[0]
             for rank in gradient.ranks + gradient.auditors:
                 references[rank].append(reference)
     return references
+
+
+def _alike_steps(
+    block: Block, steps: Sequence[PreparedStep]
+) -> Iterator[tuple[PreparedStep, Sequence[Contribution], int]]:
+    """Group the steps for which each rank needs only one reference.
+
+    Yields:
+        The first step of each group, its gradients, and the number of steps.
+    """
+    dealt = zip(steps, block.steps.values(), strict=False)
+    for inputs, pairs in groupby(dealt, key=itemgetter(1)):
+        alike = [step for step, _ in pairs]
+        ranks = [rank for gradient in inputs for rank in gradient.ranks + gradient.auditors]
+        has_one_each = len(set(ranks)) == len(ranks)  # or a rank's micro-batches would alternate
+        breaks = [
+            i
+            for i in range(1, len(alike))
+            if not (has_one_each and alike[i].batches.continues(alike[i - 1].batches))
+        ]
+        for start, stop in pairwise([0, *breaks, len(alike)]):
+            yield alike[start], inputs, stop - start
 
 
 def _steps_by_learner(block: Block, replies: Replies, spoilt: Set[int]) -> dict[int, int]:

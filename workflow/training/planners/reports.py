@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+
 from workflow.averaging.blocks import Block, BlockReport, Contribution, StepReport
 from workflow.averaging.step_table import BUSY_S, FIRST_TERM, GRADIENT_S, StepTable
 from workflow.runtime.executor import ActorHandle
@@ -121,22 +123,23 @@ def _read_tables(
     for other, table in tables.items():
         for i, report in table.details.items():
             details[i][other] = report
-    for i, rows in enumerate(zip(*(table.rows for table in tables.values()), strict=True)):
-        columns = [*zip(*rows, strict=True)]
-        terms = dict(zip(tables[rank].terms, columns[FIRST_TERM:], strict=True))
+    width = FIRST_TERM + len(tables[rank].terms)
+    for i, columns in enumerate(np.stack([t.rows[:, :width] for t in tables.values()], axis=-1)):
+        terms = dict(zip(tables[rank].terms, columns[FIRST_TERM:].tolist(), strict=True))
+        gradient_s = columns[GRADIENT_S].tolist()
         means = {term: sum(values) / len(values) for term, values in terms.items()}
-        each = {"learners": names, "parts": parts, "terms": terms, "busy_s": columns[GRADIENT_S]}
+        each = {"learners": names, "parts": parts, "terms": terms, "busy_s": gradient_s}
         mean = {
             "learner": MEAN,
             "value": means["total"],
             "terms": means,
-            "busy_s": sum(columns[GRADIENT_S]) / len(rows),
+            "busy_s": sum(gradient_s) / len(gradient_s),
         }
         yield _RankReports(
             details={rank: tables[rank][i]} | details[i],
             losses=dict(zip(names, terms["total"], strict=True)),
             events=[("learner/losses", each), ("learner/loss", mean)],
-            busy_s=min(columns[BUSY_S]),
+            busy_s=float(columns[BUSY_S].min()),
         )
 
 

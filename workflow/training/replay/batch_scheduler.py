@@ -28,7 +28,7 @@ from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, actor_index
-from workflow.state.ledger import BoxOutcome
+from workflow.state.box_sets import BoxSet
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
 from workflow.training.replay.shard_requests import ShardRequests
@@ -271,8 +271,7 @@ class BatchScheduler:
         if iteration.held_out:
             lists = [samples for pack in iteration.packs for samples in pack.values()]
             self._after_snapshot(partial(self.held_out.append, lists))
-            for key in iteration.made:
-                self._ledger.end(key, BoxOutcome.HELD_OUT)
+            self._ledger.held_out(iteration.made)
             return
         if self._normaliser is not None:
             measured = [iteration.moments[key] for key in sorted(iteration.moments)]
@@ -312,18 +311,20 @@ class BatchScheduler:
     def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
         """Enter in the ledger that a step has trained on these of its micro-batches."""
         used = [*parts]
-        has_all = prepared.batches.keys() <= set(used)
+        has_all = set(used).issuperset(prepared.batches)
         self._unentered = not has_all
         draws = prepared.draws
         in_period = {draw.period for draw in draws} == {self._period()}
         if has_all and in_period and len(used) == sum(len(draw.filled) for draw in draws):
-            samples = [key for draw in draws for key in draw.new]
+            samples = BoxSet()
+            for draw in draws:
+                samples |= draw.new
             drawn = sum(draw.drawn for draw in draws)
             replayed = sum(draw.replayed for draw in draws)
         else:
             manifests = [prepared.manifests[part] for part in used]
-            samples = [key for manifest in manifests for key in manifest.samples]
-            drawn = len(samples)
+            samples = BoxSet(key for manifest in manifests for key in manifest.samples)
+            drawn = sum(len(manifest.samples) for manifest in manifests)
             replayed = drawn - sum(manifest.recent for manifest in manifests)
         if self.rewound:
             self._ledger.readmit(samples)

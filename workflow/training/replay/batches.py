@@ -32,9 +32,11 @@ class Batches:
         self._of(part)[step] = batch
         self._has_references |= not isinstance(batch, Batch) or any_stored(batch.arrays)
 
-    def __getitem__(self, key: tuple[int, int]) -> Any:
-        step, part = key
-        return self._of(part)[step]
+    def __getitem__(self, key: tuple[int | range, int]) -> Any:
+        """Return a shard's micro-batch for a step, or a list of those for a range of steps."""
+        steps, part = key
+        own = self._of(part)
+        return [own[step] for step in steps] if isinstance(steps, range) else own[steps]
 
     def __getstate__(self) -> dict[str, Any]:
         if self._has_references or len(self._by_shard) < 2:  # Ray must see every reference

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import cycle
 from typing import Any
 
 from workflow import stored
@@ -11,11 +12,17 @@ from workflow.errors import BillowError
 from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ConcatRefs, RefItem, SharedArgument, object_exists
+from workflow.runtime.executor import ConcatRefs, SharedArgument, object_exists
 from workflow.stored import LOST
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor
 from workflow.training.replay.shard_server import FillReport, Served, ServeRequest, StepDraw
-from workflow.training.replay.shard_work import Draw, Insertion, PreparedStep, ShardWork
+from workflow.training.replay.shard_work import (
+    Draw,
+    Insertion,
+    PreparedStep,
+    ServedBatches,
+    ShardWork,
+)
 from workflow.types import Array, Key, Sample
 
 EVICTED = "evicted from the replay buffer before it was drawn"
@@ -128,15 +135,16 @@ class ShardRequests:
         payloads: Sequence[Any],
     ) -> None:
         self._filled(served.fills)
-        references = {part: payloads[i % len(payloads)] for i, part in enumerate(parts)}
+        batches = dict(zip(parts, cycle(map(ServedBatches, payloads))))
         for position, draws in served.draws.items():
             order = work[position]
             assert isinstance(order, Draw)
             for prepared, draw in zip(order.steps, draws, strict=True):
                 prepared.draws.append(draw)
                 prepared.manifests.add(draw)
-                for part in draw.filled:
-                    prepared.batches[part] = RefItem(references[part], (prepared.step, part))
+                has_all = len(draw.filled) == len(parts)
+                filled = batches if has_all else {part: batches[part] for part in draw.filled}
+                prepared.batches.add(prepared.step, filled)
                 if draw.filled:
                     self.latest = draw
         for position, part, error in served.lost:

@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.errors import PayloadLost
 from workflow.protocols import BatchLoss
+from workflow.state.box_sets import BoxSet
 from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
 from workflow.utils.prefixes import with_prefixes
@@ -163,7 +164,7 @@ class StepDraw:
         by_reference: The same.
     """
 
-    def __init__(self, manifests: Mapping[int, BatchManifest], new: list[Key], period: int | None):
+    def __init__(self, manifests: Mapping[int, BatchManifest], new: BoxSet, period: int | None):
         filled = {part: manifest for part, manifest in manifests.items() if manifest.samples}
         last = next(reversed(filled.values()), None)
         self.parts = tuple(manifests)
@@ -323,12 +324,11 @@ class ShardServer:
 
     def _summary(self, manifests: Mapping[int, BatchManifest], period: int | None) -> StepDraw:
         if period is None:
-            return StepDraw(manifests, [], None)
+            return StepDraw(manifests, BoxSet(), None)
         # Most of a larger set has been evicted, and naming a sample again does no harm.
         if period != self._period or len(self._named) > 2 * sum(self._held.values()):
             self._period = period
             self._named.clear()
-        drawn = (key for manifest in manifests.values() for key in manifest.samples)
-        new = [*dict.fromkeys(key for key in drawn if key not in self._named)]
+        new = {key for manifest in manifests.values() for key in manifest.samples} - self._named
         self._named.update(new)
-        return StepDraw(manifests, new, period)
+        return StepDraw(manifests, BoxSet(new), period)

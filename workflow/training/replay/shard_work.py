@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 from workflow.protocols import BatchLoss
+from workflow.runtime.executor import RefItem, RefItems
+from workflow.state.box_sets import BoxSet
 from workflow.training.replay.shard_server import BatchManifest, DrawOrder, StepDraw
 from workflow.types import Array, Key
 
@@ -38,12 +41,70 @@ class Manifests(MutableMapping[int, BatchManifest]):
         return len(self._entries)
 
 
+@dataclass(frozen=True, eq=False)
+class ServedBatches:
+    """A reference to the `Batches` that one call of a server has returned."""
+
+    reference: Any
+
+
+class BatchRefs(MutableMapping[int, Any]):
+    """References to the micro-batches of a step, by index. An empty shard has none.
+
+    The reference to a single one among `ServedBatches` is made only on access.
+    """
+
+    def __init__(self) -> None:
+        self._step = 0
+        self._served: dict[int, ServedBatches] = {}
+        self._single: dict[int, Any] = {}  # from a checkpoint
+
+    def add(self, step: int, served: Mapping[int, ServedBatches]) -> None:
+        """Enter the micro-batches of one server, which this step does not have yet."""
+        self._step = step
+        self._served.update(served)
+
+    def continues(self, earlier: BatchRefs) -> bool:
+        """Return whether these follow the `earlier` ones directly, in the same objects."""
+        if self._single or earlier._single:
+            return False
+        return self._step == earlier._step + 1 and self._served == earlier._served
+
+    def consecutive(self, part: int, steps: int) -> Any:
+        """Return one entry of a `RefList` for so many steps, each of which `continues` the last."""
+        if steps == 1:
+            return self[part]
+        return RefItems(self._served[part].reference, (range(self._step, self._step + steps), part))
+
+    def __getitem__(self, part: int) -> Any:
+        if part in self._single:
+            return self._single[part]
+        return RefItem(self._served[part].reference, (self._step, part))
+
+    def __contains__(self, part: object) -> bool:
+        return part in self._served or part in self._single
+
+    def __setitem__(self, part: int, reference: Any) -> None:
+        self._served.pop(part, None)
+        self._single[part] = reference
+
+    def __delitem__(self, part: int) -> None:
+        if self._served.pop(part, None) is None:
+            del self._single[part]
+
+    def __iter__(self) -> Iterator[int]:
+        return chain(self._single, self._served)
+
+    def __len__(self) -> int:
+        return len(self._single) + len(self._served)
+
+
 @dataclass
 class PreparedStep:
     """The micro-batches of one training step."""
 
     step: int
-    batches: dict[int, Any] = field(default_factory=dict)  # index -> reference; omitted if empty
+    batches: BatchRefs = field(default_factory=BatchRefs)
     manifests: Manifests = field(default_factory=Manifests)
     requested: bool = False  # the shards were asked for its micro-batches
     resting: frozenset[int] = frozenset()  # the shards that draw nothing for it
@@ -56,7 +117,7 @@ class SampleUse:
 
     drawn: int = 0  # samples, with repeats
     replayed: int = 0  # those of them from a reservoir
-    first_used: list[Key] = field(default_factory=list)
+    first_used: BoxSet = field(default_factory=BoxSet)
 
 
 @dataclass(frozen=True)
