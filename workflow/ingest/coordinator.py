@@ -7,8 +7,8 @@ communicate. They may join, leave or fail while the stream runs:
 - The engine admits a new reader at a later step than the others have reached. It holds that
   iteration until they catch up, and is then in sync. It reads nothing from iterations that were
   assigned without it.
-- A failed actor is replaced. Its boxes go to readers that have not reached their iteration yet, or
-  are counted as lost if there are none.
+- A failed actor is replaced. Its boxes go to readers that have not reached their iteration yet.
+  If there are none, its replacement reads them again from a file. On a live stream they are lost.
 - An unresponsive actor is killed, because it would stall the simulation.
 - While the readers stay the same, they take several iterations per call; see `leases`.
 """
@@ -121,6 +121,7 @@ class IngestCoordinator:
         self._start = start
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._live = live
+        self._can_reread = foreign and not live and not secondary_streams
         self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
         self._describe_producer = describe_producer
@@ -263,8 +264,12 @@ class IngestCoordinator:
         return self._live and self.status.producer_state in OVER
 
     def _update_status(self) -> None:
-        """End the stream if all connected readers have seen it end."""
-        states = {reader.state for reader in self.readers.values() if reader.opened}
+        """End the stream if all connected readers have seen it end, and no other has boxes."""
+        states = {
+            reader.state
+            for reader in self.readers.values()
+            if reader.opened or self.in_flight.waits_for(reader.name)
+        }
         if not self.readers and self._nothing_left():
             states = {self.status.producer_state}  # no reader was left to observe it
         self.status.check_end(states, self._newest_seen())
@@ -465,10 +470,10 @@ class IngestCoordinator:
         assert lease is not None
         self.in_flight.assign(info, lease.hosts)
         for name in lease.hosts:
-            if name in lease.lost:
-                self.in_flight.give_up(name, info.number, lease.lost[name])
+            other = self.readers.get(name)
+            if other is None or name in lease.lost:
+                self.in_flight.give_up(name, info.number, lease.lost.get(name, SKIPPED))
                 continue
-            other = self.readers[name]
             has_passed = other.state is not None or other.position > reader.position
             if has_passed and other is not reader:
                 self.in_flight.give_up(name, info.number, SKIPPED)
@@ -601,18 +606,21 @@ class IngestCoordinator:
             self.handshake_failure = (
                 f"{reader.name} died while connecting, which can crash the writer"
             )
-        for lease in readers.pending_leases(self.readers.values()):
-            lease.lost.setdefault(reader.name, str(error))
+        is_replaced = not (self.status.over() or self._nothing_left() or reader.leaving)
+        rereads = is_replaced and self._can_reread
+        if not rereads:
+            for lease in readers.pending_leases(self.readers.values()):
+                lease.lost.setdefault(reader.name, str(error))
         candidates = readers.takeover_candidates(self.readers.values())
         self.in_flight.reassign(
             reader.name,
             str(error),
             positions={name: other.position for name, other in candidates.items()},
             hosts={name: other.host for name, other in candidates.items()},
+            rereads=rereads,
         )
         self._restarts.note(reader.name, str(error))
-        stream_is_over = self.status.over() or self._nothing_left()
-        if not stream_is_over and not reader.leaving:
+        if is_replaced:
             self.admit(reader.name)
         self._dispatch_reads()  # iterations that others hold may have been waiting for it
         self._update_status()
@@ -632,6 +640,7 @@ class IngestCoordinator:
         if final_state in OVER and self.opened():  # it reconnected after the stream was over
             reader.state = final_state
             reader.note_opened()
+            self.in_flight.lose_skipped(reader.name, None)
             self._update_status()
             return
         if isinstance(error, StreamBroken):  # the contact is stale, or the writer was just lost

@@ -5,8 +5,9 @@ can therefore compute its own boxes. A *lease* allows it that for a number of it
 driver records them afterwards. Any change of the readers ends the leases, and iterations are
 assigned one by one until all readers are in sync again.
 
-A reader that fails loses its share of up to two leases, or of `transforms.prefetch` iterations if
-those are more. A lease is so short that the largest share of two is at most one iteration's boxes.
+On a live stream, a reader that fails loses its share of up to two leases, or of
+`transforms.prefetch` iterations if those are more. A lease is so short that the largest share of
+two is at most one iteration's boxes.
 """
 
 from __future__ import annotations
