@@ -37,21 +37,29 @@ WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
 @dataclass(frozen=True)
 class Case:
-    """The size of a cluster. `learners` and `boxes` are those of one node."""
+    """The size of a cluster. `learners` and `boxes` are those of one node.
+
+    With `paced_as`, steps take as long as with so many nodes. A process then waits for as long, and
+    its CPU time can be compared with that case.
+    """
 
     nodes: int
     learners: int = 8
     boxes: int = 8
     windows: bool = False
+    paced_as: int = 0
 
     def __str__(self) -> str:
         size = f"{self.nodes} nodes of {self.learners} learners and {self.boxes} boxes"
+        if self.paced_as:
+            size += f", paced as {self.paced_as}"
         return f"{size}, time windows" if self.windows else size
 
 
 CASES = (
     Case(8),
     Case(50),
+    Case(8, paced_as=50),
     Case(8, learners=16, boxes=16),
     Case(8, boxes=16),
     Case(8, windows=True),
@@ -71,7 +79,8 @@ class MeasuredRun(Run):
     case: Case
 
     def _make_executor(self) -> Executor:
-        self.cluster = SimulatedNodes(self.case.nodes, self.case.nodes * self.case.boxes)
+        case = self.case
+        self.cluster = SimulatedNodes(case.nodes, (case.paced_as or case.nodes) * case.boxes)
         return self.cluster
 
 

@@ -10,7 +10,6 @@ import pytest
 from learners.replay import Shard
 from tests.support.runs import run_in
 from workflow import stored
-from workflow.state import ledger
 from workflow.training.replay.replay_shards import OFTEN
 from workflow.training.replay.shard_server import ShardServer
 
@@ -73,7 +72,7 @@ def test_a_shard_receives_its_references_again_before_ray_has_many_records(train
     assert 0 < max(most) <= OFTEN
 
 
-def test_the_objects_of_a_frame_are_freed(train, monkeypatch):
+def test_the_objects_of_a_frame_are_freed(train):
     due, counts = [OUTPUTS // 3, OUTPUTS - 10], []
 
     def count(run):
@@ -84,7 +83,6 @@ def test_the_objects_of_a_frame_are_freed(train, monkeypatch):
             modules = (getattr(type(one), "__module__", "") for one in gc.get_objects())
             counts.append(sum(str(name).startswith(("workflow.", "learners.")) for name in modules))
 
-    monkeypatch.setattr(ledger, "LEAST_RECENT", HELD)
     train(on_turn=count)
     # One object per frame would add 150. The batches in flight vary by about 100.
     assert counts[1] - counts[0] < 130

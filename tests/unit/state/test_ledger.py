@@ -226,6 +226,7 @@ def test_sets_of_boxes_get_the_outcomes_that_a_dict_records(seed, monkeypatch):
             ledger.held_out(sent)
         for box in some:
             expected.setdefault(box, []).append(outcome)
+    assert max(len(ledger.entries._cache), len(ledger.entries.changed.masks)) <= 8
     for entries in (ledger.entries, restored(LedgerTable().of(ledger)).entries):
         assert len(entries) == len(expected)
         assert {box: [f[0] for f in entry.fates] for box, entry in entries.items()} == expected
