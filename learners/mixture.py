@@ -147,8 +147,10 @@ class Gaussians(NamedTuple):
         """
         step = 2 * REACH / LEVELS
         grid = (torch.arange(LEVELS, device=points.device) + shift) * step - REACH
-        ordered = points.contiguous().sort(dim=2).values
-        below = torch.searchsorted(ordered, grid.repeat(*points.shape[:2], 1))
+        # The first level above each point. Counting these is much faster than sorting the points.
+        above = ((points - grid[0]) / step + 1).long().clamp(0, LEVELS)
+        counts = above.new_zeros(*points.shape[:2], LEVELS + 1)
+        below = counts.scatter_add(2, above, torch.ones_like(above)).cumsum(dim=2)[..., :LEVELS]
         z = (grid - self.mean[..., None]) * (2 * self.variance).rsqrt()[..., None]
         cdf = (self.log_weight.exp()[..., None, None] * z.clamp(-4, 4).erf()).sum(dim=1) / 2 + 0.5
         return step * (cdf - below / points.shape[2]).abs().sum(dim=2)

@@ -42,6 +42,16 @@ def test_density_samples_and_distance_agree_with_torch(generator):
     assert ours.distance(points.mT + 0.3, 0.5)[0].tolist() == pytest.approx([0.3, 0.3], abs=0.01)
 
 
+@pytest.mark.parametrize("shift", [0.0, 0.3, 0.99])
+def test_the_distance_counts_the_points_below_each_level(generator, shift):
+    points = 3 * torch.randn(1, 2, 100, generator=generator)  # some are beyond the levels
+    levels = (torch.arange(48) + shift) / 8 - 3
+    below = (points[..., None] < levels).float().mean(dim=2)
+    expected = (torch.special.ndtr(levels) - below).abs().sum(dim=2) / 8
+    normal = Gaussians(torch.zeros(1, 1), torch.zeros(1, 1, 2), torch.ones(1, 1, 2))
+    torch.testing.assert_close(normal.distance(points, shift), expected)
+
+
 def test_two_beams_are_learned_with_their_weights(generator):
     def beams():
         share, lot = (torch.rand(8, n, 1, generator=generator) for n in (1, 128))
