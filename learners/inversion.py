@@ -21,7 +21,7 @@ from torch.nn import functional
 from learners.autoencoder import PointCloudVAE, normal_like, resolve_device
 from learners.codes import MixtureCoder, VariationalCoder, coder_for
 from learners.components.losses import mmd
-from learners.flows import Conditional, ConditionalNetwork, Flow, FlowNetwork, FlowOutput
+from learners.flows import Conditional, ConditionalNetwork, Flow, FlowNetwork, FlowOutput, Joint
 from learners.mixture import CloudMixture
 from workflow.errors import ConfigError
 
@@ -55,6 +55,9 @@ class SpectrumInversion:
         autoencoder: The cloud autoencoder. `CloudMixture` resolves cold beams and few
             counter-streaming electrons, which `PointCloudVAE` blurs.
         flow: The invertible network.
+        contrast: If positive, the flow gets the mean of two spectra, and their difference times
+            this gain. Opposite detectors differ far less than boxes do, so training would
+            otherwise neglect the difference.
         spectrum_noise: Noise added to the flow's input spectra in training, in standard deviations.
         spectrum_slope: Random tilt of the upper half of those spectra, in standard deviations.
         spectrum_weight: Weight of the `spectrum` term.
@@ -68,6 +71,7 @@ class SpectrumInversion:
     hints: Mapping[str, int] = field(default_factory=dict)
     autoencoder: PointCloudVAE | CloudMixture = field(default_factory=PointCloudVAE)
     flow: Flow = field(default_factory=Conditional)
+    contrast: float = 0.0
     spectrum_noise: float = 0.0
     spectrum_slope: float = 0.0
     spectrum_weight: float = 0.3
@@ -89,11 +93,22 @@ class SpectrumInversion:
                 "SpectrumInversion.spectra must map array names to frequency counts, such as "
                 f"{{spectrum: 64}}, got {dict(self.spectra)}."
             )
-        for name in ("spectrum_noise", "spectrum_slope"):
+        for name in ("contrast", "spectrum_noise", "spectrum_slope"):
             if not getattr(self, name) >= 0:
                 raise ConfigError(
                     f"SpectrumInversion.{name} must be >= 0, got {getattr(self, name)}."
                 )
+        first, *others = self.spectra.values()
+        if self.contrast and others != [first]:
+            raise ConfigError(
+                "SpectrumInversion.contrast needs two spectra of the same length, got "
+                f"{dict(self.spectra)}. Set it to 0."
+            )
+        if self.contrast and isinstance(self.flow, Joint):
+            raise ConfigError(
+                "SpectrumInversion.contrast does not work with Joint, which predicts its inputs. "
+                "Set it to 0, or use learners.flows:Conditional."
+            )
         if set(self.hints) & set(self.spectra) or min(self.hints.values(), default=1) < 1:
             raise ConfigError(
                 "SpectrumInversion.hints must map arrays that are not in spectra to positive "
@@ -146,9 +161,7 @@ class SpectrumInversion:
         if self.spectrum_slope and generator is not None:
             slopes = normal_like(spectrum.new_empty(len(spectrum), 1), generator)
             condition = condition + self.spectrum_slope * slopes * self._upper_half(spectrum)
-        condition = (
-            torch.cat([condition, _joined(arrays, self.hints)], dim=1) if self.hints else condition
-        )
+        condition = self._condition(condition, arrays)
         out = network.flow.outward(latent, condition)
         if isinstance(coder, MixtureCoder) and isinstance(network.flow, ConditionalNetwork):
             summary = network.flow.summary(condition[:, : spectrum.shape[1]])
@@ -164,7 +177,8 @@ class SpectrumInversion:
             ideal = torch.cat([normal_like(noise, generator), spectrum], dim=1)
             terms["latent_mmd"] = mmd(torch.cat([noise, spectrum], dim=1), ideal)
         if weights["reverse_mmd"] and generator is not None:
-            inverted = network.flow.inward(normal_like(latent, generator), self._condition(arrays))
+            noiseless = self._condition(spectrum, arrays)
+            inverted = network.flow.inward(normal_like(latent, generator), noiseless)
             terms["reverse_mmd"] = mmd(inverted, latent)
         total = torch.stack([weights[name] * term for name, term in terms.items()]).sum()
         return {"total": total, **terms}
@@ -207,9 +221,10 @@ class SpectrumInversion:
     ) -> Tensor:
         """Sample normalised clouds (samples, clouds, points, features) from spectra and hints."""
         assert isinstance(network, InversionNetwork)
-        spectrum = self._condition(arrays).repeat_interleave(clouds, dim=0)
-        like = spectrum.new_empty(len(spectrum), self._coder.size)
-        latent = network.flow.inward(normal_like(like, generator), spectrum)
+        condition = self._condition(_joined(arrays, self.spectra), arrays)
+        condition = condition.repeat_interleave(clouds, dim=0)
+        like = condition.new_empty(len(condition), self._coder.size)
+        latent = network.flow.inward(normal_like(like, generator), condition)
         drawn_clouds = self._coder.decode(network.cloud, latent)
         return drawn_clouds.reshape(-1, clouds, *drawn_clouds.shape[1:])
 
@@ -218,8 +233,12 @@ class SpectrumInversion:
         parts = [torch.linspace(-1.0, 1.0, n).clamp(min=0.0) for n in self.spectra.values()]
         return torch.cat(parts).to(like)
 
-    def _condition(self, arrays: Mapping[str, Tensor]) -> Tensor:
-        return _joined(arrays, [*self.spectra, *self.hints])
+    def _condition(self, spectra: Tensor, arrays: Mapping[str, Tensor]) -> Tensor:
+        """Return the flow's input, from the joined spectra and the hints in `arrays`."""
+        if self.contrast:
+            first, second = spectra.chunk(2, dim=1)
+            spectra = torch.cat([(first + second) / 2, self.contrast * (first - second)], dim=1)
+        return torch.cat([spectra, *(arrays[name] for name in self.hints)], dim=1)
 
 
 def _joined(arrays: Mapping[str, Tensor], names: Iterable[str]) -> Tensor:

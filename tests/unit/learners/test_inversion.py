@@ -282,6 +282,34 @@ def test_what_only_a_hint_tells_is_learnt_and_not_predicted():
     assert np.mean(np.sign(found) == np.sign(drift)[:, None]) > 0.9
 
 
+def test_with_contrast_the_flow_gets_the_mean_and_the_magnified_difference():
+    fields = {"spectra": {"a": 7, "b": 7}, "hints": {"hint": 2}, "autoencoder": SMALL}
+    plain, contrasted = (SpectrumInversion(**fields, **EVERY_TERM, contrast=c) for c in (0, 4))
+    network = built(plain)
+    by_hand = {**arrays(5), "a": normal(5, 7), "b": normal(5, 7, seed=3), "hint": normal(5, 2)}
+    mean, half = by_hand["a"], by_hand["b"] / 8
+    given = {**by_hand, "a": mean + half, "b": mean - half}
+
+    def results(model, inputs):
+        generator = torch.Generator().manual_seed(0)
+        terms = model.losses(network, inputs, generator)
+        clouds = model.draw(network, inputs, clouds=2, generator=generator)
+        return clouds, terms["posterior"], terms["reverse_mmd"]
+
+    torch.testing.assert_close(results(contrasted, given), results(plain, by_hand))
+    one, other = (model.losses(network, given, None)["spectrum"] for model in (plain, contrasted))
+    assert one == other  # the predicted spectra are still those of the detectors
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"spectra": {"a": 4}}, {"spectra": {"a": 3, "b": 5}}, {"flow": Joint()}, {"contrast": -1}],
+)
+def test_contrast_needs_a_pair_of_spectra_that_conditions_the_flow(fields):
+    with pytest.raises(ConfigError, match="contrast"):
+        SpectrumInversion(**{"spectra": {"a": 4, "b": 4}, "contrast": 2, **fields})
+
+
 def cold_beams(rows, seed):
     """Opposite cold beams in column 1, and a spectrum that gives the direction and the mixing."""
     rng = np.random.default_rng(seed)
