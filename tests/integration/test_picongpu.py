@@ -128,7 +128,8 @@ def test_the_order_of_the_sources_does_not_matter(config, files, capsys):
 def test_the_model_is_that_of_the_example(config):
     example = yaml.safe_load(example_text("khi-3d"))["learners"]["model"]
     model = yaml.safe_load(config)["learners"]["model"]
-    assert model == {**example, "spectra": {"spectrum": 64}}
+    del example["contrast"]  # needs two detectors
+    assert model == {**example, "spectra": {"spectrum": 64}, "spectrum_noise": 0.1}
     assert "Mirror" not in config
 
 
@@ -141,12 +142,12 @@ def test_opposite_detectors_are_used_below_the_cutoff_and_swapped_by_the_mirror(
     text = suggest_inversion_config(*sources)
     ahead, behind = load_plan(yaml.safe_load(text)).chain[2:]
     (mirror,) = yaml.safe_load(text)["replay"]["augment"]
-    assert detectors.omega[ahead.end_frequency - 1] < 30 < detectors.omega[ahead.end_frequency]
+    assert detectors.omega[ahead.end_frequency - 1] < 8 < detectors.omega[ahead.end_frequency]
     assert (ahead.direction, behind.direction) == (1, 0)
     assert (mirror["columns"], mirror["swap"]) == ([0, 3], {ahead.name: behind.name})
     spectrum = chains.run([behind], next(read_frames(files, [behind])), seed=1).arrays["opposite"]
-    assert spectrum.shape == (48,)
-    np.testing.assert_allclose(spectrum[[8, 24, 40]], EXPECTED[800, 0][1], atol=1e-5)
+    assert spectrum.shape == (37,)
+    np.testing.assert_allclose(spectrum[[8, 24]], EXPECTED[800, 0][1][:2], atol=1e-5)
     finished = run_small(*SHORT, text=text, inline=True)
     assert finished.summary["status"] == "ended", finished.explain()
 

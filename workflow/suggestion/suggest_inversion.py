@@ -22,7 +22,8 @@ PER_RANK = "Amplitude_distributed"  # (ranks, directions, frequencies)
 SUMMED = "Amplitude"  # over ranks and time
 FILE_STEM = "_radAmplitudes"  # follows the species in the name of PIConGPU's radiation output
 TIME_TOLERANCE = 1e-4  # relative; PIConGPU stores times in single precision
-BAND_END = 30.0  # [omega_pe]; the Nyquist cutoffs of the example's flows are at 41 and 62
+BAND_END = 8.0  # [omega_pe]; the example's spectra are smooth below, and cut off at 41 and 62
+FULL_BAND_NOISE = 0.1  # `spectrum_noise` for one detector, whose noisy frequencies are kept
 ALONG_X = ((1.0, 0.0, 0.0), (-1.0, 0.0, 0.0))
 STALL_BUDGET = 0.05  # on a live stream, train less rather than hold the simulation up
 STEPS_PER_SAMPLE = 20  # limits the training after the end of a short recording
@@ -68,6 +69,7 @@ transforms:
 {validation}
 {replay}
 # The model of the example {example}. Its `focus` is the column that matters most: 0 is u_x.
+# Set `total_iters` to about the number of training steps; the rate is constant after them.
 {learners}
 limits: {{steps_after_end: {steps}}}   # {example} takes {example_steps} for thousands of samples
 """
@@ -80,7 +82,7 @@ TWO_DETECTORS = """\
 # {band}
 - {spectrum}
 - {opposite}"""
-BAND = f"They end below {BAND_END:g} omega_pe, as a numerical cutoff affects higher frequencies."
+BAND = f"They end below {BAND_END:g} omega_pe, as higher frequencies are noisy and have a cutoff."
 NO_BAND = "Set `end_frequency` to leave out the frequencies near the Nyquist cutoff."
 
 
@@ -132,6 +134,9 @@ def suggest_inversion_config(
     mirror_in_x = replay.pop("augment")[0]
     if len(model["spectra"]) == 2:
         replay["augment"] = [mirror_in_x | {"columns": [0, 3] if has_change else [0]}]
+    else:
+        del model["contrast"]
+        model["spectrum_noise"] = FULL_BAND_NOISE
     replay["stall_budget"] = STALL_BUDGET
     example_steps = recipe["limits"]["steps_after_end"]
 
