@@ -83,6 +83,7 @@ class MixtureCoder:
     """Codes of a `CloudMixture`. The flow's losses do not reach the autoencoder."""
 
     model: CloudMixture
+    noise: float = CODE_NOISE
 
     @property
     def size(self) -> int:
@@ -109,7 +110,7 @@ class MixtureCoder:
         }
         with torch.no_grad():
             code = network.to_vector(encoded)
-        variance = torch.full_like(code, CODE_NOISE**2)
+        variance = torch.full_like(code, self.noise**2)
         return Encoding(sample_latent(code, variance, generator), variance, losses)
 
     def encode(self, network: nn.Module, cloud: Tensor) -> Tensor:
@@ -132,8 +133,12 @@ class MixtureCoder:
         return loss + functional.l1_loss(summary[:, 1], code[:, 1 + (self.model.focus or 0)])
 
 
-def coder_for(model: PointCloudVAE | CloudMixture) -> VariationalCoder | MixtureCoder:
-    return MixtureCoder(model) if isinstance(model, CloudMixture) else VariationalCoder(model)
+def coder_for(
+    model: PointCloudVAE | CloudMixture, noise: float = CODE_NOISE
+) -> VariationalCoder | MixtureCoder:
+    if isinstance(model, CloudMixture):
+        return MixtureCoder(model, noise)
+    return VariationalCoder(model)
 
 
 class CodingMixture(nn.Module):

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from learners.autoencoder import PointCloudVAE, normal_like, resolve_device
-from learners.codes import MixtureCoder, VariationalCoder, coder_for
+from learners.codes import CODE_NOISE, MixtureCoder, VariationalCoder, coder_for
 from learners.components.losses import mmd
 from learners.flows import Conditional, ConditionalNetwork, Flow, FlowNetwork, FlowOutput, Joint
 from learners.mixture import CloudMixture
@@ -58,6 +58,8 @@ class SpectrumInversion:
         contrast: If positive, the flow gets the mean of two spectra, and their difference times
             this gain. Opposite detectors differ far less than boxes do, so training would
             otherwise neglect the difference.
+        code_noise: Noise added to the latent vectors of a `CloudMixture` in training. It keeps the
+            flow from memorising samples, but widens every posterior.
         spectrum_noise: Noise added to the flow's input spectra in training, in standard deviations.
         spectrum_slope: Random tilt of the upper half of those spectra, in standard deviations.
         spectrum_weight: Weight of the `spectrum` term.
@@ -72,6 +74,7 @@ class SpectrumInversion:
     autoencoder: PointCloudVAE | CloudMixture = field(default_factory=PointCloudVAE)
     flow: Flow = field(default_factory=Conditional)
     contrast: float = 0.0
+    code_noise: float = CODE_NOISE
     spectrum_noise: float = 0.0
     spectrum_slope: float = 0.0
     spectrum_weight: float = 0.3
@@ -98,6 +101,8 @@ class SpectrumInversion:
                 raise ConfigError(
                     f"SpectrumInversion.{name} must be >= 0, got {getattr(self, name)}."
                 )
+        if not self.code_noise > 0:
+            raise ConfigError(f"SpectrumInversion.code_noise must be > 0, got {self.code_noise}.")
         first, *others = self.spectra.values()
         if self.contrast and others != [first]:
             raise ConfigError(
@@ -120,7 +125,7 @@ class SpectrumInversion:
 
     @property
     def _coder(self) -> VariationalCoder | MixtureCoder:
-        return coder_for(self.autoencoder)
+        return coder_for(self.autoencoder, self.code_noise)
 
     def _weights(self) -> dict[str, float]:
         return {

@@ -81,6 +81,7 @@ def lesson_of_boxes(steps: int, electrons: int) -> Lesson:
         autoencoder=CloudMixture(focus=0),
         flow=Conditional(blocks=2, summary=16),
         contrast=0.0,
+        code_noise=0.05,
         spectrum_noise=0.3,
         posterior_weight=0.05,
     )

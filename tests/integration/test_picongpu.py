@@ -128,7 +128,7 @@ def test_the_order_of_the_sources_does_not_matter(config, files, capsys):
 def test_the_model_is_that_of_the_example(config):
     example = yaml.safe_load(example_text("khi-3d"))["learners"]["model"]
     model = yaml.safe_load(config)["learners"]["model"]
-    del example["contrast"]  # needs two detectors
+    del example["contrast"], example["code_noise"]  # chosen for two detectors
     assert model == {**example, "spectra": {"spectrum": 64}, "spectrum_noise": 0.1}
     assert "Mirror" not in config
 

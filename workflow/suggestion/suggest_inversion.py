@@ -135,7 +135,7 @@ def suggest_inversion_config(
     if len(model["spectra"]) == 2:
         replay["augment"] = [mirror_in_x | {"columns": [0, 3] if has_change else [0]}]
     else:
-        del model["contrast"]
+        del model["contrast"], model["code_noise"]
         model["spectrum_noise"] = FULL_BAND_NOISE
     replay["stall_budget"] = STALL_BUDGET
     example_steps = recipe["limits"]["steps_after_end"]

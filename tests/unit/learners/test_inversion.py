@@ -310,6 +310,16 @@ def test_contrast_needs_a_pair_of_spectra_that_conditions_the_flow(fields):
         SpectrumInversion(**{"spectra": {"a": 4, "b": 4}, "contrast": 2, **fields})
 
 
+def test_code_noise_sets_the_entropy_of_the_codes_and_keeps_its_released_default():
+    fields = {"spectra": {"spectrum": 4}, "autoencoder": CloudMixture(features=3, latent=2)}
+    default, quiet = SpectrumInversion(**fields), SpectrumInversion(**fields, code_noise=0.02)
+    network, given = built(default), {"particles": normal(5, 32, 3), "spectrum": normal(5, 4)}
+    wide, narrow = (model.losses(network, given, None)["posterior"] for model in (default, quiet))
+    assert (narrow - wide).item() == pytest.approx(9 * np.log(0.05 / 0.02), rel=1e-4)
+    with pytest.raises(ConfigError, match="code_noise"):
+        SpectrumInversion(**fields, code_noise=0)
+
+
 def cold_beams(rows, seed):
     """Opposite cold beams in column 1, and a spectrum that gives the direction and the mixing."""
     rng = np.random.default_rng(seed)
