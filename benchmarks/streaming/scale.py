@@ -64,11 +64,9 @@ def ledger_costs(entries: int) -> Costs:
             ledger.trained([key], [])
     memory_bytes = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
-    checkpoints_s = []
-    for _ in range(7):
-        began = time.process_time()
-        save(LedgerTable().of(ledger))
-        checkpoints_s.append(time.process_time() - began)
+    began = time.process_time()
+    save(LedgerTable().of(ledger))  # only once, as the next would have no changes to write back
+    checkpoint_s = time.process_time() - began
     reservoir = [Key("s", *divmod(i, 100)) for i in rng.sample(range(entries), 2000)]
     draws = rng.choices(reservoir, k=100_000)
     began = time.process_time()
@@ -76,7 +74,7 @@ def ledger_costs(entries: int) -> Costs:
     return {
         ("ledger update per row", "µs"): 1e6 * (time.process_time() - began) / len(draws),
         ("ledger memory", "MB"): memory_bytes / 1e6,
-        ("ledger checkpoint", "ms"): 1e3 * min(checkpoints_s),
+        ("ledger checkpoint", "ms"): 1e3 * checkpoint_s,
     }
 
 
