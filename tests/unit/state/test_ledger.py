@@ -139,7 +139,7 @@ def after_random_events(seed, *, resumes):
                 ledger.end(box, rng.choice([BoxOutcome.LOST, BoxOutcome.HELD_OUT]))
             case _:
                 rng.choice([ledger.produced, ledger.received, ledger.transformed])(box)
-        if resumes and turn % 50 == 0:
+        if resumes and turn % 10 == 0:
             state = table.of(ledger)
             if turn % 700 == 0:
                 ledger, table = restored(state), LedgerTable()

@@ -85,7 +85,6 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
 
     def __init__(self, run: DataContext) -> None:
         self._data = run
-        self._ledger = LedgerTable()
         self._shard_io = ShardIO(run.executor)
         self._timeout_s = max(STATE_TIMEOUT_S, run.config.patience_s)
         self._due_at: float | None = None  # time.monotonic()
@@ -183,7 +182,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
                 replay=replay.servers,
                 batches=replay.batches,
                 moments=replay.moments,
-                ledger=self._ledger.of(run.ledger),
+                ledger=LedgerTable().of(run.ledger),
                 held_out=run.validator.state(),
                 windows=replay.windows,
                 plain=data_state(run, replay),
