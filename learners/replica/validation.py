@@ -43,6 +43,9 @@ class ValidatingReplica(ModelReplica):
     """Evaluates the network, with the moving average of its parameters if there is one."""
 
     divides_windows = True
+    # During `evaluate_windows`, so that one copy of the network serves all windows.
+    _scored_state: Mapping[str, Array] | None = None
+    _scored_network: torch.nn.Module | None = None
 
     def evaluate_windows(
         self,
@@ -53,10 +56,14 @@ class ValidatingReplica(ModelReplica):
         began = time.perf_counter()
         losses = {}
         samples = {}
-        for name, arrays in windows.items():  # large ones are gathered on each access
-            losses[name] = self.evaluate(arrays, state)
-            samples[name] = ragged.count_samples(arrays)
-            del arrays  # before the next one is gathered
+        self._scored_state = state
+        try:
+            for name, arrays in windows.items():  # large ones are gathered on each access
+                losses[name] = self.evaluate(arrays, state)
+                samples[name] = ragged.count_samples(arrays)
+                del arrays  # before the next one is gathered
+        finally:
+            self._scored_state = self._scored_network = None
         return {"losses": losses, "rows": samples, "busy_s": time.perf_counter() - began}
 
     def evaluate(
@@ -81,6 +88,15 @@ class ValidatingReplica(ModelReplica):
         self.prepare(first)
         if state is None:
             return self._network
+        if state is not self._scored_state:
+            return self._network_with(state, first)
+        if self._scored_network is None:
+            self._scored_network = self._network_with(state, first)
+        return self._scored_network
+
+    def _network_with(
+        self, state: Mapping[str, Array], first: Mapping[str, Array]
+    ) -> torch.nn.Module:
         if not self._is_blank(state):
             return with_weights(self._network, inference_weights(state))
         network = self._build()
