@@ -3,6 +3,9 @@
 Both have two one-thread workers and fused AdamW, and normalise each batch. Billow also validates
 and writes checkpoints, as it does by default. Steps are timed from step 20 on, pauses included.
 Memory is the peak of the proportional set sizes of all processes.
+
+A further run measures the pause for a checkpoint: how much longer the step after one takes than the
+step after a mere validation. Its peer is a copy of the weights and the optimizer's state.
 """
 
 from __future__ import annotations
@@ -27,12 +30,13 @@ from torch import Tensor, nn
 
 import billow
 from benchmarks.common.processes import ROOT
-from benchmarks.common.rows import row, show
+from benchmarks.common.rows import row, show, timed
 from workflow.state.journal import read_journal
 from workflow.types import Array
 
 HERE = "benchmarks.training.whole_job"
 WARM_UP = 20  # steps
+PAUSE_STEPS = 20  # between validations when pauses are measured; every second has a checkpoint
 SAMPLE_S = 3.0  # between measurements of memory, which pause the processes
 
 
@@ -166,13 +170,40 @@ def peak_gb(*words: object) -> float:
     return peak / 1e9
 
 
+def update_times(folder: Path) -> list[float]:
+    updates = (e for e in read_journal(folder) if e["event"] == "reduce/update")
+    return sorted({event["step"]: event["t"] for event in updates}.values())
+
+
+def checkpoint_pause_ms(case: str, checkpoints: int) -> float:
+    """Return the median pause for a checkpoint. A first one, which allocates memory, is omitted."""
+    every = 2 * PAUSE_STEPS
+    steps = every * (checkpoints + 1) + 1
+    settings = f"learners.checkpoint_every={every}", f"validation.evaluate_every={PAUSE_STEPS}"
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        words = ["run", str(write_config(folder, case, steps)), *settings, "--out", f"{name}/r"]
+        command = [sys.executable, "-m", "billow", *words]
+        subprocess.run(command, cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
+        before = np.diff(update_times(folder / "r"), prepend=np.nan)
+    validations = before[every + PAUSE_STEPS :: every]
+    return 1e3 * float(np.median(before[2 * every :: every]) - np.median(validations))
+
+
+def state_copy_ms(case: str) -> float:
+    """Return the median time to copy the weights and the two moments of AdamW to new memory."""
+    state = [p.detach().numpy().copy() for p in network(case).parameters() for _ in range(3)]
+    copies: list[Array] = []
+    times = [timed(lambda: copies.extend(map(np.copy, state))) for _ in range(3)]
+    return 1e3 * statistics.median(times)
+
+
 def compare(case: str, steps: int) -> tuple[Result, Result]:
     """Return the results of Billow and of DDP."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         ours_gb = peak_gb("billow", "run", write_config(folder, case, steps), "--out", folder / "r")
-        updates = (e for e in read_journal(folder / "r") if e["event"] == "reduce/update")
-        ours = sorted({event["step"]: event["t"] for event in updates}.values())
+        ours = update_times(folder / "r")
         assert len(ours) == steps
         theirs_gb = peak_gb(HERE, case, steps, folder)
         theirs = json.loads((folder / "ddp.json").read_text())
@@ -188,6 +219,9 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         for i, unit in enumerate(("ms per step", "GB")):
             ours, theirs = (statistics.median(pair[j][i] for pair in rounds) for j in range(2))
             rows.append(row(case, unit, ours, "PyTorch DDP", theirs))
+    large = "medium" if quick else "wide"
+    pause_ms = checkpoint_pause_ms(large, checkpoints=3)
+    rows.append(row(large, "ms per checkpoint", pause_ms, "copy", state_copy_ms(large)))
     show("Whole job", rows, 2)
     return rows
 

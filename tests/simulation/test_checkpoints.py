@@ -1,15 +1,19 @@
-"""Replay draws on beyond a checkpoint, and a resume from it is still exact."""
+"""A checkpoint holds up neither replay nor the learners, and a resume from it is still exact."""
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from learners.learner import TorchLearner
+from learners.replica import validation
+from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import CONFIG, Fault, Schedule, execute
 from tests.support.runs import small_config
 from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
-from workflow.state.checkpoint import checkpoint_path, list_checkpoints
+from workflow.state.checkpoint import checkpoint_path, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
 
 EVERY = 30
@@ -48,6 +52,57 @@ def test_a_whole_block_follows_a_checkpoint_that_has_none_of_it(tmp_path):
         assert lengths[step] >= 5
         assert [one["step"] for one in saved.rest.plain["feed"]["prepared"]] in ([], [step])
         assert saved.facts["held_out_loss"] == pytest.approx(curve[step])
+
+
+def test_a_checkpoint_adds_one_pass_on_one_copy_and_spares_its_source(tmp_path, monkeypatch):
+    evaluate = TorchLearner.evaluate_windows
+    copy = validation.with_weights
+    copies = []
+    own = Counter()
+    initial = {}
+
+    def counted(learner, windows, state=None):
+        copies.clear()
+        result = evaluate(learner, windows, state)
+        if learner.last_step + 1 == 2 * EVERY:
+            if state is None:
+                own.update(list(windows))
+            else:
+                initial[learner.name] = len(windows), len(copies)
+        return result
+
+    monkeypatch.setattr(TorchLearner, "evaluate_windows", counted)
+    monkeypatch.setattr(validation, "with_weights", lambda *a: copies.append(1) or copy(*a))
+    execute(CALM, tmp_path)
+    assert len(own) > 2
+    assert set(own.values()) == {1}
+    assert initial == {"learner-1": (len(own), 1)}
+
+
+@pytest.mark.parametrize("fault", ["dies", "has other weights"])
+def test_a_faulty_share_costs_the_loss_but_not_the_checkpoint(tmp_path, monkeypatch, fault):
+    call = SimulatedCluster.call
+    digest = TorchLearner.digest
+    faulty = []
+
+    def strike(cluster, node, method, *arguments, **options):
+        if method == "evaluate_windows" and len(arguments) == 2 and not faulty:
+            faulty.append(node.name)
+            if fault == "dies":
+                cluster.crash(cluster.actors[node.name])
+        return call(cluster, node, method, *arguments, **options)
+
+    def other_digest(learner):
+        differs = learner.name in faulty and learner.last_step + 1 == EVERY
+        return "other" if differs else digest(learner)
+
+    monkeypatch.setattr(SimulatedCluster, "call", strike)
+    if fault != "dies":
+        monkeypatch.setattr(TorchLearner, "digest", other_digest)
+    execute(replace(CALM, settings=("learners.count=3",)), tmp_path)
+    first, second = (read_metadata(checkpoint_path(tmp_path / "run", n * EVERY)) for n in (1, 2))
+    assert "held_out_loss" not in first
+    assert second["held_out_loss"] > 0
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from workflow.driver.checkpoints.checkpointer import (
     checkpoint_metadata,
     describe_data,
 )
-from workflow.driver.checkpoints.divergence import find_divergence
+from workflow.driver.checkpoints.divergence import CheckpointValidation, find_divergence
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
@@ -90,7 +91,16 @@ class Run(BaseRun):
         return max(self.training.steps, self.checkpointer.saved_step) > (self._first_step or 0)
 
     def divergence(self) -> dict[str, Any] | None:
-        return find_divergence(self)
+        losses = self.losses or self._losses_after_failure()
+        return find_divergence(losses, self.folder, self.training.steps) if losses else None
+
+    def _losses_after_failure(self) -> dict[str, dict[str, float]]:
+        """Validate a run that failed early, perhaps because its gradients overflowed."""
+        with suppress(Exception):  # any part of the run may be missing or broken
+            if self.status == "failed" and self.training.steps:
+                validation = CheckpointValidation(self.executor, self.learners, self.validator)
+                return validation.after_failure(self.learners.able()[0].node, self.feed.moments)
+        return {}
 
     def _note_error(self, error: Exception, reason: str) -> None:
         super()._note_error(error, reason)
@@ -117,7 +127,7 @@ class Run(BaseRun):
             learners=self.learners,
             windows=self.validator.windows,
             normaliser=self.plan.normaliser,
-            describe=lambda: checkpoint_metadata(self.plan, "") | describe_data(self),
+            describe=lambda: checkpoint_metadata(self.plan, "") | describe_data(self.ingest),
             first_step=self._first_step or 0,
         )
 
@@ -130,7 +140,7 @@ class Run(BaseRun):
             resume.restore(self, self._saved)
             self._restoring = False
             if not self._saved.complete:
-                self._catch_up(catch_up.CatchUp(self, self._saved))
+                self._catch_up(self._saved)
             self._faults.resume(self.training.steps)
         checkpointer = self.checkpointer = Checkpointer(self, facts)
         leave = partial(self._leave_stream, self.executor)
@@ -163,8 +173,9 @@ class Run(BaseRun):
             verify = plugins.load("learners.replica.pretrained:verify_pretrained", "learners")
             verify(model, {**self.plan.pretrained, "seed": self.config.seed})
 
-    def _catch_up(self, steps: catch_up.CatchUp) -> None:
+    def _catch_up(self, saved: resume.LoadedCheckpoint) -> None:
         """Read the data again that the weights of an incomplete checkpoint were trained on."""
+        steps = catch_up.CatchUp(self.plan, saved, self.journal.path, self.training, self.feed)
         while steps.remain() and not self._exhausted():
             if self.stop_asked:
                 raise StopWaiting

@@ -15,14 +15,17 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from workflow.driver.context import RunContext
+from workflow.config.loader import Config
 from workflow.errors import CheckpointError, ConfigError
 from workflow.plugins import suggest_name
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.checkpoint import BEST, REGULAR_BEST, checkpoint_path, read_checkpoint
-from workflow.training.validation.validator import EVALUATE
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.validation.callbacks import CallbackScheduler
+from workflow.training.validation.validator import EVALUATE, Validator
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -54,11 +57,25 @@ class Ranking:
 class BestCheckpoint:
     """Ranks the checkpoints of a run, continuing from the metadata of the one that it resumed."""
 
-    def __init__(self, run: RunContext, facts: Mapping[str, Any]) -> None:
-        self._run = run
+    def __init__(
+        self,
+        config: Config,
+        folder: Path,
+        facts: Mapping[str, Any],
+        *,
+        executor: Executor,
+        learners: LearnerGroup,
+        validator: Validator,
+        callbacks: CallbackScheduler,
+    ) -> None:
+        self._config = config
+        self._executor = executor
+        self._learners = learners
+        self._validator = validator
+        self._callbacks = callbacks
         saved = facts.get(REGULAR_BEST, facts.get(BEST))
         self.ranking = Ranking(**saved) if saved else None
-        self._criterion = run.config.validation.criterion
+        self._criterion = self._config.validation.criterion
         self._state: Mapping[str, Array] | None = None
         self._moments: Mapping[str, Array] = {}
         self._has_drifted = False  # whether the statistics of the compared weights differ
@@ -66,7 +83,7 @@ class BestCheckpoint:
         self._is_measured = False  # since the run started, so with its data and its criterion
         if self.ranking:
             try:
-                path = checkpoint_path(run.folder, self.ranking.step)
+                path = checkpoint_path(folder, self.ranking.step)
                 state, self._moments, _ = read_checkpoint(path)
                 self._state = _for_validation(state)
             except CheckpointError as e:
@@ -79,50 +96,53 @@ class BestCheckpoint:
 
     def exhausted(self) -> bool:
         """Return whether validation.patience is used up."""
-        patience = self._run.config.validation.patience
+        patience = self._config.validation.patience
         return bool(patience and self.ranking and self.ranking.stale >= patience)
 
-    def request(self, learner: ActorHandle) -> dict[str, ActorFuture]:
+    def request(
+        self, learner: ActorHandle, step: int, moments: Mapping[str, Array]
+    ) -> dict[str, ActorFuture]:
         """Ask for the losses of the "new" and the "best" weights on all validation samples."""
-        run = self._run
-        if not len(run.validator.windows) or not self.is_new(run.training.steps):
+        if not len(self._validator.windows) or not self.is_new(step):
             return {}
-        windows = run.executor.keep(run.validator.full_request(run.feed.moments))
-        validate = partial(run.learners.validate, learner, EVALUATE, kind="all samples")
+        windows = self._executor.keep(self._validator.full_request(moments))
+        validate = partial(self._learners.validate, learner, EVALUATE, kind="all samples")
         calls = {"new": validate(windows)}
-        asks_callbacks = self._criterion and run.callbacks.can_run()
+        asks_callbacks = self._criterion and self._callbacks.can_run()
         if asks_callbacks:
-            calls["new numbers"] = run.callbacks.run(learner, run.training.steps, run.feed.moments)
+            calls["new numbers"] = self._callbacks.run(learner, step, moments)
         if self.ranking is None:
             return calls
-        state = run.executor.keep(self._state)
+        state = self._executor.keep(self._state)
         calls["best"] = validate(
-            run.executor.keep(run.validator.full_request(self._moments)), state
+            self._executor.keep(self._validator.full_request(self._moments)), state
         )
-        self._has_drifted = run.validator.have_drifted(self._moments, run.feed.moments)
-        if self._has_drifted and not (self._criterion or run.validator.has_scale):
-            calls |= self._request_scores(learner, state)
+        self._has_drifted = self._validator.have_drifted(self._moments, moments)
+        if self._has_drifted and not (self._criterion or self._validator.has_scale):
+            calls |= self._request_scores(learner, moments, state)
         # Callbacks see physical units, so on a fixed set their numbers stay valid.
-        if asks_callbacks and not (self._is_measured and run.validator.windows.is_fixed):
-            step = self.ranking.step
-            calls["best numbers"] = run.callbacks.repeat(learner, step, self._moments, state)
+        if asks_callbacks and not (self._is_measured and self._validator.windows.is_fixed):
+            calls["best numbers"] = self._callbacks.repeat(
+                learner, self.ranking.step, self._moments, state
+            )
         return calls
 
-    def _request_scores(self, learner: ActorHandle, best: Any) -> dict[str, ActorFuture]:
+    def _request_scores(
+        self, learner: ActorHandle, new_moments: Mapping[str, Array], best: Any
+    ) -> dict[str, ActorFuture]:
         """Ask for the "new score" and the "best score" in physical units, if the model has one."""
-        run = self._run
-        validator = run.validator
+        validator = self._validator
         calls = {}
         for name, moments, state in (
-            ("new", run.feed.moments, ()),
+            ("new", new_moments, ()),
             ("best", self._moments, [best]),
         ):
             normalisation = validator.normalisation(moments)
             asked = validator.baselines.request(validator.windows, normalisation, complete=True)
             if asked is None or not validator.baselines.takes_state(asked):
                 return {}
-            request = run.executor.keep(asked)
-            calls[f"{name} score"] = run.learners.validate(
+            request = self._executor.keep(asked)
+            calls[f"{name} score"] = self._learners.validate(
                 learner, asked.method, request, *state, kind="all scores"
             )
         return calls
@@ -153,9 +173,7 @@ class BestCheckpoint:
         """
         old = self.ranking
         try:
-            results = {
-                name: self._run.executor.fetch(call.reference) for name, call in calls.items()
-            }
+            results = {name: self._executor.fetch(call.reference) for name, call in calls.items()}
         except Exception:  # the learner group decides whose fault it is
             return old
         if not results:
@@ -183,7 +201,7 @@ class BestCheckpoint:
 
     def _may_come_later(self, results: Mapping[str, Any]) -> bool:
         """Return whether a callback has failed, or none has returned a number."""
-        if not self._run.config.callbacks:
+        if not self._config.callbacks:
             return False
         returned = results.get("new numbers")
         return returned is None or bool(returned.errors) or not returned.numbers

@@ -9,10 +9,13 @@ none of that may be passed over, so only the step count advances.
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 
 from workflow.driver.checkpoints import resume
-from workflow.driver.context import RunContext
+from workflow.driver.planning.plan import Plan
 from workflow.state.journal import read_journal
+from workflow.training.protocols import ModelTrainer
+from workflow.training.replay.batch_scheduler import BatchScheduler
 
 log = logging.getLogger(__name__)
 
@@ -20,13 +23,21 @@ log = logging.getLogger(__name__)
 class CatchUp:
     """Counts the steps that the weights of `saved` have taken since its resume state."""
 
-    def __init__(self, run: RunContext, saved: resume.LoadedCheckpoint) -> None:
-        self._run = run
+    def __init__(
+        self,
+        plan: Plan,
+        saved: resume.LoadedCheckpoint,
+        journal: Path,
+        training: ModelTrainer,
+        feed: BatchScheduler,
+    ) -> None:
+        self._training = training
+        self._feed = feed
         self._step = saved.facts["step"]
-        self._rereads = not (resume.is_external_live_stream(run.plan) or saved.unfit_samples)
-        events = read_journal(run.journal.path)
+        self._rereads = not (resume.is_external_live_stream(plan) or saved.unfit_samples)
+        events = read_journal(journal)
         skipped = (event["step"] for event in events if event["event"] == "reduce/skipped")
-        self._skipped = {step for step in skipped if run.training.steps <= step < self._step}
+        self._skipped = {step for step in skipped if self._training.steps <= step < self._step}
         log.warning(
             "%s has only weights. The replay buffers continue from %s.",
             *(saved.path, saved.base.name if saved.base else "the start"),
@@ -34,22 +45,20 @@ class CatchUp:
 
     def remain(self) -> bool:
         """Return whether steps have yet to be drawn."""
-        return self._rereads and self._run.training.steps < self._step
+        return self._rereads and self._training.steps < self._step
 
     def turn(self) -> bool:
         """Enter the steps whose micro-batches are ready, and return whether there were any."""
-        run = self._run
-        before = run.training.steps
-        while self.remain() and (prepared := run.feed.take()) is not None:
+        before = self._training.steps
+        while self.remain() and (prepared := self._feed.take()) is not None:
             if prepared.step not in self._skipped:
-                run.feed.enter_trained(prepared, prepared.manifests)
-            run.training.steps += 1
-        return run.training.steps > before
+                self._feed.enter_trained(prepared, prepared.manifests)
+            self._training.steps += 1
+        return self._training.steps > before
 
     def finish(self) -> None:
         """Count the steps for which there is no data any more."""
-        run = self._run
-        if run.training.steps < self._step:
-            run.feed.skip_to(self._step)
-        counters = {"steps": self._step, "skipped": run.training.skipped + len(self._skipped)}
-        run.training.load_state(run.training.state() | counters)
+        if self._training.steps < self._step:
+            self._feed.skip_to(self._step)
+        counters = {"steps": self._step, "skipped": self._training.skipped + len(self._skipped)}
+        self._training.load_state(self._training.state() | counters)

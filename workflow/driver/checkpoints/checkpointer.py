@@ -27,13 +27,20 @@ from typing import Any
 from safetensors import SafetensorError
 
 from workflow.digests import digest_of_weights
-from workflow.driver.checkpoints import divergence, resume
+from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
+from workflow.driver.checkpoints.divergence import (
+    FAILED_S,
+    CheckpointValidation,
+    LossCalls,
+    checkpoint_verdict,
+)
 from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter
 from workflow.driver.checkpoints.storage import Storage
 from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
+from workflow.ingest.coordinator import IngestCoordinator
 from workflow.protocols import SELF_CHECK
 from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, RefList, gather_results
 from workflow.state import plugin_code
@@ -66,7 +73,8 @@ class RunSnapshot(DataSnapshot):
 
     weights: Any  # reference to a learner's state
     request: Any = None  # the call that returns it
-    losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
+    losses: LossCalls = field(default_factory=LossCalls)
+    scored: set[str] = field(default_factory=set)  # digests of the other learners in `losses`
     check: ActorFuture | None = None  # returns the entry of the model's self-check
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
     interim: bool = False  # the run stops between two of its regular comparisons
@@ -105,9 +113,18 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._run = run
         self._every = run.config.learners.checkpoint_every
         self._taken = steps // self._every
+        self._validation = CheckpointValidation(run.executor, run.learners, run.validator)
         self.best: BestCheckpoint | None = None
         if run.config.validation.ranks_checkpoints:
-            self.best = BestCheckpoint(run, resumed or {})
+            self.best = BestCheckpoint(
+                run.config,
+                run.folder,
+                resumed or {},
+                executor=run.executor,
+                learners=run.learners,
+                validator=run.validator,
+                callbacks=run.callbacks,
+            )
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
         # Otherwise the draws, or what the checkpoint decides, depend on the steps before it.
@@ -211,11 +228,11 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         verdict = {}
         with suppress(Exception):
             if (source := run.learners.source()) is not None:
-                calls = divergence.request_losses(run, source.node)
-                awaited = {**calls, DIGEST: run.executor.call(source.node, "digest")}
-                results = gather_results(run.executor, awaited, within_s=divergence.FAILED_S)
+                awaited = {DIGEST: run.executor.call(source.node, "digest")}
+                results = gather_results(run.executor, awaited, within_s=FAILED_S)
                 if results[DIGEST] == digest_of_weights(weights.state):
-                    verdict = divergence.checkpoint_verdict(run.executor, calls)
+                    losses = self._validation.after_failure(source.node, weights.moments)
+                    verdict = checkpoint_verdict(losses)
         with suppress(OnlyWeightsSaved):
             write_checkpoint(
                 run.folder / "checkpoints",
@@ -268,7 +285,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         ranking = self.best.ranking if self.best else None
         return (
             checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
-            | describe_data(self._run)
+            | describe_data(self._run.ingest)
             | ({BEST: ranking.fields()} if ranking else {})
         )
 
@@ -290,24 +307,28 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             request=request,
             source=source.name,
             server_bytes=_copied_bytes_per_server(run),
-            facts=describe_data(run),
-            losses=divergence.request_losses(run, source.node, data.moments),
+            facts=describe_data(run.ingest),
             check=self._request_check(source.node),
         )
+        if final:
+            snapshot.losses = self._validation.alone(source.node, data.moments)
+        else:
+            snapshot.losses = self._validation.shared(source.node, data.step, data.moments)
         if self.best:
-            snapshot.rivals = self.best.request(source.node)
+            snapshot.rivals = self.best.request(source.node, data.step, data.moments)
             snapshot.interim = final and run.status != "ended"
             if snapshot.interim:
                 regular = self.best.ranking
                 snapshot.facts = {**snapshot.facts, REGULAR_BEST: regular and regular.fields()}
         snapshot.nodes = run.training.reducers.state()
         snapshot.waiting.add(DIGEST)
-        run.learners.agreed(partial(self._digest_arrived, snapshot))
+        snapshot.waiting.update(snapshot.losses.learners() - {source.name})
+        run.learners.agreed(
+            partial(self._digest_arrived, snapshot), partial(self._learner_finished, snapshot)
+        )
         self._expect(snapshot, source.node)
         for reducer in run.training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
-        if self._replay_leads and not final:  # with the samples and statistics of the checkpoint
-            run.validator.watch(run.executor, run.learners, data.step, data.moments)
         return snapshot
 
     def _request_check(self, learner: ActorHandle) -> ActorFuture | None:
@@ -325,6 +346,17 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if digest and digest != DISPUTED:
             self._unwritten = snapshot
         self._arrived(snapshot, DIGEST)
+
+    def _learner_finished(self, snapshot: RunSnapshot, name: str, digest: str) -> None:
+        if name in snapshot.waiting:  # its digest follows its share of the losses
+            snapshot.scored.add(digest)
+            self._arrived(snapshot, name)
+
+    def _verdict(self, snapshot: RunSnapshot, digest: str) -> dict[str, Any]:
+        """Return the metadata on the validation loss, unless a learner scored other weights."""
+        if snapshot.scored - {digest}:
+            return {}
+        return checkpoint_verdict(snapshot.losses.results(self._run.executor))
 
     def _start_write(self, snapshot: RunSnapshot) -> None:
         self._writing_step = snapshot.step
@@ -360,7 +392,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 facts=checkpoint_metadata(run.plan, digest)
                 | dict(snapshot.facts)
                 | self._check_of(snapshot.check)
-                | divergence.checkpoint_verdict(run.executor, snapshot.losses)
+                | self._verdict(snapshot, digest)
                 | ({BEST: ranking.fields()} if ranking else {}),
                 keep=run.config.learners.keep_checkpoints,
                 rest=partial(self._rest, snapshot),
@@ -475,6 +507,6 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
     }
 
 
-def describe_data(run: RunContext) -> dict[str, Any]:
+def describe_data(ingest: IngestCoordinator) -> dict[str, Any]:
     """Return the entry of checkpoint.json with the contract of the run's data."""
-    return run.ingest.in_flight.contract().to_stored()
+    return ingest.in_flight.contract().to_stored()

@@ -2,59 +2,113 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from workflow.driver.context import RunContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
 from workflow.state.divergence import has_diverged
+from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.validation.scoring import Terms, WindowLosses
+from workflow.training.validation.validator import Validator, share_losses
 from workflow.types import Array
 
 LOSS = "held_out_loss"  # key of checkpoint.json
 FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 
-def request_losses(
-    run: RunContext, learner: ActorHandle, moments: Mapping[str, Array] | None = None
-) -> dict[str, ActorFuture]:
-    """Ask for the held-out losses of the "first" and the "last" weights, if there are samples.
+@dataclass(frozen=True)
+class LossCalls:
+    """The calls that share the validation of the initial and of the present weights."""
 
-    By default, they are normalised with the latest statistics.
-    """
-    moments = run.feed.moments if moments is None else moments
-    if not run.validator.can_validate(moments) or run.learners.initial_state is None:
+    first: Sequence[ActorFuture] = ()
+    last: Sequence[ActorFuture] = ()
+
+    def learners(self) -> set[str]:
+        """Return the names of the learners that take part."""
+        return {call.node.name for call in (*self.first, *self.last)}
+
+    def results(self, executor: Executor) -> dict[str, Terms]:
+        """Return the "first" and the "last" losses of completed calls, or {} if one is unknown."""
+
+        def mean(calls: Sequence[ActorFuture]) -> Terms:
+            return WindowLosses.join([executor.fetch(call.reference) for call in calls]).mean()
+
+        if self.first and self.last:
+            with suppress(Exception):  # an error in the model must not cost the checkpoint
+                return {"first": mean(self.first), "last": mean(self.last)}
         return {}
-    windows = run.executor.keep(run.validator.periodic_request(moments))
-    return {
-        "first": run.learners.validate(
-            learner, "evaluate_windows", windows, run.learners.initial_state
-        ),
-        "last": run.learners.validate(learner, "evaluate_windows", windows),
-    }
 
 
-def checkpoint_verdict(executor: Executor, calls: Mapping[str, ActorFuture]) -> dict[str, Any]:
-    """Return the checkpoint metadata for completed `request_losses`; empty if they are unknown."""
-    with suppress(Exception):  # an error in the model must not cost the checkpoint
-        first, last = (executor.fetch(calls[k].reference).mean() for k in ("first", "last"))
-        if has_diverged(first["total"], last["total"]):
-            return {DIVERGED: True}
-        return {DIVERGED: False, LOSS: last["total"]}
-    return {}
+class CheckpointValidation:
+    """Has the learners score their weights, and the initial ones on the same samples."""
+
+    def __init__(self, executor: Executor, learners: LearnerGroup, validator: Validator) -> None:
+        self._executor = executor
+        self._learners = learners
+        self._validator = validator
+
+    def shared(self, source: ActorHandle, step: int, moments: Mapping[str, Array]) -> LossCalls:
+        """Divide the work among all learners, sparing the `source`, which copies its state.
+
+        If a periodic validation is due, it supplies the loss of the present weights.
+        """
+        learners = self._learners
+        in_step = [learners.members[name].node for name in learners.in_step()]
+        if not in_step:
+            return self.alone(source, moments)
+        periodic = self._validator.watch(self._executor, learners, step, moments)
+        others = [node for node in in_step if node is not source]
+        return self._request(others or [source], moments, periodic)
+
+    def alone(self, learner: ActorHandle, moments: Mapping[str, Array]) -> LossCalls:
+        """Give all of the work to one learner."""
+        return self._request([learner], moments, [])
+
+    def after_failure(self, learner: ActorHandle, moments: Mapping[str, Array]) -> dict[str, Terms]:
+        """Wait briefly for the `LossCalls.results` of one learner."""
+        calls = self.alone(learner, moments)
+        awaited = {str(i): call for i, call in enumerate([*calls.first, *calls.last])}
+        answered = gather_results(self._executor, awaited, within_s=FAILED_S)
+        return calls.results(self._executor) if len(answered) == len(awaited) else {}
+
+    def _request(
+        self,
+        nodes: Sequence[ActorHandle],
+        moments: Mapping[str, Array],
+        periodic: Sequence[ActorFuture],
+    ) -> LossCalls:
+        initial = self._learners.initial_state
+        if initial is None or not self._validator.can_validate(moments):
+            return LossCalls()
+        request = self._validator.periodic_request(moments)
+        share = partial(share_losses, self._executor, self._learners, request=request)
+        # In a large group, the last learners have no share of the present weights.
+        return LossCalls(first=share(nodes[::-1], state=initial), last=periodic or share(nodes))
 
 
-def find_divergence(run: RunContext) -> dict[str, Any] | None:
+def checkpoint_verdict(losses: Mapping[str, Terms]) -> dict[str, Any]:
+    """Return the checkpoint metadata for `LossCalls.results`."""
+    if not losses:
+        return {}
+    if has_diverged(losses["first"]["total"], losses["last"]["total"]):
+        return {DIVERGED: True}
+    return {DIVERGED: False, LOSS: losses["last"]["total"]}
+
+
+def find_divergence(losses: Mapping[str, Terms], folder: Path, step: int) -> dict[str, Any] | None:
     """Return the summary's `divergence`: the last good checkpoint and a message, or None."""
-    losses = run.losses or _losses_after_failure(run)
     if losses.keys() != {"first", "last"}:
         return None
     first = losses["first"]["total"]
     last = losses["last"]["total"]
     if not has_diverged(first, last):
         return None
-    good = last_good_checkpoint(run.folder, before=run.training.steps)
+    good = last_good_checkpoint(folder, before=step)
     if good is None:
         advice = "there is no good checkpoint"
     else:
@@ -65,13 +119,3 @@ def find_divergence(run: RunContext) -> dict[str, Any] | None:
         "last_good_checkpoint": good and good.name,
         "message": f"diverged: the held-out loss went from {first:.4g} to {last:.4g}; {advice}",
     }
-
-
-def _losses_after_failure(run: RunContext) -> dict[str, dict[str, float]]:
-    """Measure the losses of a run that failed early, perhaps because its gradients overflowed."""
-    if run.status == "failed":
-        with suppress(Exception):  # any part of the run may be missing or broken
-            calls = request_losses(run, run.learners.able()[0].node) if run.training.steps else {}
-            results = gather_results(run.executor, calls, within_s=FAILED_S)
-            return {name: result.mean() for name, result in results.items()}
-    return {}

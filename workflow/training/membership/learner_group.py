@@ -267,9 +267,11 @@ class LearnerGroup(LearnerRegistry):
 
     # ------------------------------------------------------------ the weights
 
-    def agreed(self, take: Callable[[str], None]) -> None:
+    def agreed(
+        self, take: Callable[[str], None], each: Callable[[str, str], None] | None = None
+    ) -> None:
         """See `WeightAgreement.request_digest`."""
-        self._agreement.request_digest(take)
+        self._agreement.request_digest(take, each)
 
     def state(self, take: Callable[[Any], None]) -> None:
         self._agreement.request_state(take)

@@ -51,12 +51,16 @@ class WeightAgreement:
         log.warning("%s %s", name, why)
         self._learners.doubted.add(name)
 
-    def request_digest(self, take: Callable[[str], None]) -> None:
+    def request_digest(
+        self, take: Callable[[str], None], each: Callable[[str, str], None] | None = None
+    ) -> None:
         """Call `take` with the majority weight digest of the in-sync learners.
 
         Without a majority it gets DISPUTED if the digests differ, and "" if too few are known.
         Dead learners count with the digest they reported for the current step; otherwise a
         Byzantine worker could outvote the last honest one. Unresponsive learners are killed.
+
+        `each` receives the name and the digest of every in-sync learner, also after `take`.
         """
         learners = self._learners
         asked = learners.in_step()
@@ -80,6 +84,8 @@ class WeightAgreement:
             if not delivered and (agreed or len(replies) == len(asked)):
                 delivered = True
                 take(agreed or (DISPUTED if len(counts.keys() - {""}) > 1 else ""))
+            if each is not None:
+                each(name, digest)
 
         def on_failure(node: ActorHandle, error: Exception) -> None:
             learners.failed(node, error)

@@ -20,7 +20,13 @@ from workflow.fingerprints import TRAINED, TrainedFrames, overlap_warning
 from workflow.model_abilities import DividesWindows, supports
 from workflow.protocols import Normaliser
 from workflow.ragged import collates
-from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
+from workflow.runtime.executor import (
+    RESULT_TIMEOUT_S,
+    ActorFuture,
+    ActorHandle,
+    Executor,
+    gather_results,
+)
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
@@ -116,48 +122,22 @@ class Validator:
 
     def watch(
         self, executor: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
-    ) -> None:
-        """Start a validation pass if one is due and the learners are initialised."""
+    ) -> list[ActorFuture]:
+        """Start a validation pass if one is due, and return the calls for its losses."""
         index = step // self._config.evaluate_every
         # The driver calls this in every turn, so look at the learners only when a pass is due.
         if index <= self._requested or not len(self.windows) or learners.initial_state is None:
-            return
+            return []
         nodes = learners.evaluators()
         if not nodes:
-            return
+            return []
         if learners.provisional is not None:  # repeat the pass if the running block fails
             learners.provisional.otherwise(partial(setattr, self, "_requested", self._requested))
         self._requested = index
-        self._request_losses(executor, learners, nodes, step, moments)
+        request = self.periodic_request(moments, by_window=True)
+        calls = share_losses(executor, learners, nodes, request, take=self._recorder(step, moments))
         self._request_extras(executor, learners, nodes[0], step, moments)
-
-    def _request_losses(
-        self,
-        executor: Executor,
-        learners: LearnerGroup,
-        nodes: Sequence[ActorHandle],
-        step: int,
-        moments: Mapping[str, Array],
-    ) -> None:
-        """Give each learner some of the samples. The result does not depend on their number."""
-        requests = self.periodic_request(moments, by_window=True).split(len(nodes))
-        record = self._recorder(step, moments)
-        results: dict[int, WindowLosses] = {}
-
-        def collect(index: int, result: WindowLosses) -> None:
-            results[index] = result
-            if len(results) == len(requests):
-                record(WindowLosses.join([results[i] for i in sorted(results)]))
-
-        for index, request in enumerate(requests):
-            is_small = request.message_bytes() <= INLINE_BYTES
-            learners.validate(
-                nodes[index],
-                EVALUATE,
-                request if is_small else executor.keep(request),
-                kind=f"{len(request.parts)} windows",
-                take=partial(collect, index),
-            )
+        return calls
 
     def _request_extras(
         self,
@@ -365,3 +345,44 @@ class Validator:
         self._requested = self._completed = int(state["held"])
         self._units = int(state.get("units", 0))
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
+
+
+def share_losses(
+    executor: Executor,
+    learners: LearnerGroup,
+    nodes: Sequence[ActorHandle],
+    request: LossRequest,
+    *,
+    state: Any = None,
+    take: Callable[[WindowLosses], None] = lambda losses: None,
+) -> list[ActorFuture]:
+    """Give each learner some of the samples. The result does not depend on their number.
+
+    Args:
+        executor: That of the run.
+        learners: Decides on their errors.
+        nodes: The learners to use, in order of preference.
+        request: The samples.
+        state: A reference to the weights to score; by default the learners' own.
+        take: Receives the joined results.
+    """
+    shares = request.split(len(nodes))
+    weights = [] if state is None else [state]
+    results: dict[int, WindowLosses] = {}
+
+    def collect(index: int, result: WindowLosses) -> None:
+        results[index] = result
+        if len(results) == len(shares):
+            take(WindowLosses.join([results[i] for i in sorted(results)]))
+
+    return [
+        learners.validate(
+            nodes[index],
+            EVALUATE,
+            share if share.message_bytes() <= INLINE_BYTES else executor.keep(share),
+            *weights,
+            kind=f"{len(share.parts)} windows" + (" of a state" if weights else ""),
+            take=partial(collect, index),
+        )
+        for index, share in enumerate(shares)
+    ]
