@@ -21,7 +21,7 @@ from learners.replica.evaluation import batches_of, mean_losses
 from learners.replica.model_replica import ModelReplica
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
-from learners.state.snapshots import view_weights, with_weights
+from learners.state.snapshots import copy_network, view_weights, with_weights
 from workflow import ragged
 from workflow.callbacks import CallbackRequest, CallbackResults
 from workflow.context_arrays import without_context
@@ -138,9 +138,11 @@ class ValidatingReplica(ModelReplica):
         """Return what a checkpoint of the present weights keeps for `self_check.verify`."""
         if not self.size:
             return {}
-        weights = view_weights(self._network) | (self._average.views() if self._average else {})
+        make_copy = partial(copy_network, self._network)
+        if self._average:
+            weights = inference_weights(view_weights(self._network) | self._average.views())
+            make_copy = partial(with_weights, self._network, weights)
         with torch_threads(self._threads):
-            make_copy = partial(with_weights, self._network, inference_weights(weights))
             return record(self._model, make_copy, self._check_inputs)
 
     def run_callbacks(
