@@ -1,6 +1,6 @@
 """Stream large 3-D fields live into a run on Ray, beside a bare ADIOS2 reader that keeps them.
 
-Each output has 8 boxes, windows have 4 + 1 frames, and training is almost free. The rate is the
+An output has 8 or 64 boxes, windows have 4 + 1 frames, and training is almost free. The rate is the
 writer's: from output 16 of 40 on, or over the second half of a steady stream of 300.
 Memory is the fall in the machine's available memory, writer included, so the machine must be
 otherwise idle.
@@ -43,6 +43,7 @@ class Case(NamedTuple):
     kept: int = OUTPUTS  # by the bare reader
     unit_si: float = 1.0
     fill: str = ""  # the value of a quarter of the cells
+    boxes: int = BOXES
 
 
 SHORT = Case()
@@ -67,7 +68,7 @@ def stream(mode: str, interface: str) -> Iterator[Any]:
 
 def write(planes: int, interface: str = "lo", case: Case = SHORT) -> None:
     """Write the outputs, and print the seconds per MB."""
-    shape, depth, times = (planes, *PLANE), planes // BOXES, []
+    shape, depth, times = (planes, *PLANE), planes // case.boxes, []
     field = np.random.default_rng(0).standard_normal(shape, np.float32)
     if case.fill:
         field[:, : PLANE[0] // 4] = float(case.fill)
@@ -184,11 +185,21 @@ def bare_reader(case: Case) -> float:
         return beside_writer(python(f"read({case})"), SMALL, Path(name), case)
 
 
+def against_bare_reader(boxes: int) -> dict[str, Any]:
+    """Return the one of three rounds of a long stream that has the median ratio."""
+    case = STEADY._replace(boxes=boxes)
+    name = f"steady stream, {boxes} boxes"
+    rounds = []
+    for _ in range(3):
+        bare = bare_reader(case)
+        rounds.append(row(name, "ms per MB", billow(SMALL, case=case)[0], "bare SST reader", bare))
+    return sorted(rounds, key=lambda one: one["ratio"])[1]
+
+
 def steady() -> list[dict[str, Any]]:
     """Return the rate of a long stream, and what units and masks add to it."""
-    bare = bare_reader(STEADY)
-    plain = billow(SMALL, case=STEADY)[0]
-    rows = [row("steady stream", "ms per MB", plain, "bare SST reader", bare)]
+    rows = [against_bare_reader(boxes) for boxes in (BOXES, 64)]
+    plain = rows[0]["billow"]
     for name, case in VARIANTS.items():
         cost = billow(SMALL, case=case)[0]
         rows.append(row(f"steady stream with {name}", "ms per MB", cost, "without", plain))

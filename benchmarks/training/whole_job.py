@@ -55,8 +55,8 @@ class Result(NamedTuple):
 
 CASES = {
     "tiny": Case((1, 128), 200, 16, 3000),
-    "medium": Case((1, 1024), 100, 4, 120),
-    "wide": Case((1, 1024), 100, 4, 60),
+    "medium": Case((1, 1024), 100, 4, 420),
+    "wide": Case((1, 1024), 100, 4, 220),
     "feed": Case((4, 256, 256), 100, 16, 220, batches_per_sample=12),
 }
 WIDTHS = {"medium": 1155, "wide": 6144}
@@ -211,17 +211,16 @@ def compare(case: str, steps: int) -> tuple[Result, Result]:
 
 
 def run(quick: bool = False) -> list[dict[str, Any]]:
-    """Return medians of three rounds for a tiny and a wide network, or one shorter round."""
+    """Return medians of three rounds for three networks, or one round for the smaller two."""
     rows = []
-    for case in ("tiny", "wide"):
-        steps = CASES[case].steps // (2 if quick else 1)
+    for case in ("tiny", "medium") if quick else ("tiny", "medium", "wide"):
+        steps = CASES[case].steps
         rounds = [compare(case, steps) for _ in range(1 if quick else 3)]
         for i, unit in enumerate(("ms per step", "GB")):
             ours, theirs = (statistics.median(pair[j][i] for pair in rounds) for j in range(2))
             rows.append(row(case, unit, ours, "PyTorch DDP", theirs))
-    large = "medium" if quick else "wide"
-    pause_ms = checkpoint_pause_ms(large, checkpoints=3)
-    rows.append(row(large, "ms per checkpoint", pause_ms, "copy", state_copy_ms(large)))
+        pause_ms = checkpoint_pause_ms(case, checkpoints=3)
+        rows.append(row(case, "ms per checkpoint", pause_ms, "copy", state_copy_ms(case)))
     show("Whole job", rows, 2)
     return rows
 
