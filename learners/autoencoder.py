@@ -30,7 +30,7 @@ SMALLEST_VARIANCE = 1e-8
 
 @dataclass(frozen=True, kw_only=True)
 class PointCloudVAE:
-    """Model plug-in for a point-cloud VAE. The defaults (69,000 parameters) suit a laptop.
+    """Model plug-in for a point-cloud VAE. The defaults suit a laptop.
 
     Attributes:
         array: Name of the input array, of shape (batch, any number of points, features).

@@ -38,7 +38,7 @@ class SpectrumInversion:
         kl            with `PointCloudVAE`: KL of the latent from N(0, 1); its kl_weight
         cloud         with `CloudMixture`: its own loss; weight 1
         shape, scale  with `CloudMixture`: these fit the coordinates of the latent; weight 1
-        summary       with it and `Conditional`: see `MixtureCoder.summary_loss`; weight 1
+        summary       with it and `Conditional`: reads the flow direction from spectra; weight 1
         spectrum      mean squared error of the predicted spectrum
         posterior     KL of the cloud's latent from the flow's p(latent | spectrum)
         latent_mmd    MMD between (noise, spectrum) and (independent N(0, 1), spectrum)

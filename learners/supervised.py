@@ -61,7 +61,7 @@ class Supervised:
         loss: A function or class, with its arguments; the mean squared error by default. It
             returns a mean over the samples, or named terms that include "total". The parameters of
             a loss module are trained and saved with the network. A third parameter receives a
-            `learners.context.LossContext`.
+            `billow.LossContext`.
         inputs: Sample arrays to pass to `forward`, in order.
         target: The sample array to predict.
         collate: A function that combines a list of samples, each a dict of tensors, into a batch.
@@ -69,7 +69,7 @@ class Supervised:
             name entries of its result.
         arrays: The sample arrays that `collate` receives; by default `inputs` and `target`.
         autocast: Run `forward` in this precision. Weights and loss stay float32.
-        init_from: File or run folder with the initial weights; see `learners.replica.pretrained`.
+        init_from: File or run folder with the initial weights.
         init_strict: If false, load the weights of `init_from` that match in name and shape, and
             list the others.
         device: "auto" uses the learner's GPU if it has one.
@@ -83,9 +83,9 @@ class Supervised:
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
         segment: Backpropagate through only this many unrolled steps at a time, which bounds the
-            memory; see `learners.components.segments`.
+            memory.
         memory: Give the network this many Legendre coefficients in place of all input frames but
-            the latest; see `learners.components.field_memory`.
+            the latest.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
         network_seed: Seeds the network's constructor. A run sets it to that of `init_from`.
     """

@@ -24,7 +24,7 @@ class CloudFromHistory:
     """Model plug-in that predicts the particle cloud at the end of a history.
 
     Histories, of spectra for example, come from `transforms.history:History`. After training,
-    `HistoryNetwork.step` gives the same clouds incrementally, keeping `steps * width` values per
+    the network's `step` gives the same clouds incrementally, keeping `steps * width` values per
     box.
 
     Attributes:

@@ -26,8 +26,6 @@ from workflow.types import Array
 class CounterBeams(Setup):
     """Two equal counter-streaming electron beams, with ions at rest.
 
-    It inherits the common settings of `producers.settings.SimulationSettings`.
-
     Attributes:
         along: Beam axis.
         particles_per_cell: Macro-particles per cell and species; must be even.

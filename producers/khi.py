@@ -29,8 +29,6 @@ TESTED_GAMMA = {pic.Shape.CIC: 1.5, pic.Shape.TSC: 1.3, pic.Shape.PCS: 1.2}
 class KelvinHelmholtz(Setup):
     """A shear flow of electrons and ions along x, +v0 outside and -v0 in the middle half of y.
 
-    It inherits the common settings of `producers.settings.SimulationSettings`.
-
     Attributes:
         grid: Cells along x, y and optionally z; y must be a multiple of 4.
         shear_width_m: Width of the tanh velocity profile [m]; 0 gives a step, as in PIConGPU.

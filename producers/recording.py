@@ -35,10 +35,10 @@ class Recording:
     Attributes:
         path: A `billow record` archive, a BP folder, an .h5 or .json file, a pattern such as
             "simData_%06T.bp5", or a folder of such files.
-        rate_hz: Iterations per second; 0 for no limit. Inline runs ignore it.
-        first_step: First iteration to stream, inclusive.
-        last_step: Last iteration to stream, inclusive.
-        period: Stream every n-th of the selected iterations.
+        rate_hz: Outputs per second; 0 for no limit. Inline runs ignore it.
+        first_step: First iteration number to stream, inclusive.
+        last_step: Last iteration number to stream, inclusive.
+        period: Stream every n-th of the selected outputs.
         repeat: Number of passes. Iteration numbers and time keep increasing across passes.
 
     Raises:

@@ -28,17 +28,17 @@ class ChannelNormaliser(RunningNormaliser):
     A channel that has been constant so far is divided by its magnitude, so that other values stay
     of order one in any unit. Cells that are NaN are left out of the statistics, and stay NaN.
 
-    The moments describe one model step. Besides those of `RunningNormaliser`, they have
-    "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
-    "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
-    centred such channels all the same.
-
     Attributes:
         arrays: The arrays that have channels; by default all. Others, and the remaining settings,
             are treated as in `RunningNormaliser`.
         history: Number of earlier frames of "target" at the start of "input". They share its scale,
             so that a network can add its output to its input.
     """
+
+    # The moments describe one model step. Besides those of `RunningNormaliser`, they have
+    # "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
+    # "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
+    # centred such channels all the same.
 
     arrays: tuple[str, ...] | None = None
     history: int = 0

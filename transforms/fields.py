@@ -104,15 +104,15 @@ class NextStep(_FieldStage):
     """Pair the fields of earlier outputs ("input") with the current ones ("target").
 
     A window never spans a gap, a restart or two ensemble members, and no training window contains a
-    held-out frame. A frame that completes no window is dropped, with the reason. For the arrays of
-    several steps, see `workflow.windows.steps`.
+    held-out frame. A frame that completes no window is dropped, with the reason. With `unroll`,
+    the target has the shape (steps, channels, *grid).
 
     Attributes:
         records: The fields to predict; see `Channels`.
         history: Number of input frames. Their channels are concatenated, oldest first. With 0, the
             input has only the `given` fields.
         stride: Number of outputs from one frame of a window to the next.
-        period: Iterations between outputs. By default the interval is inferred, which costs the
+        period: Solver steps between outputs. By default this is inferred, which costs the
             first pair unless it is one step of the solver.
         given: Fields that are not predicted, such as coefficients or forcing. Their values at the
             target's time are appended to the input. A static field needs to be written only once.

@@ -20,17 +20,17 @@ Past = deque[tuple[int, Array]]  # iteration, values; oldest first
 
 @dataclass(frozen=True, kw_only=True)
 class History:
-    """Stack an array's values from the latest iterations of a box, newest last.
+    """Stack an array's values from the latest outputs of a box, newest last.
 
     The history is kept by the actor that reads the box. At the start, or after a gap caused by a
-    reassigned box or a lost iteration, it is padded with the oldest available values.
+    reassigned box or a lost output, it is padded with the oldest available values.
 
     Attributes:
         of: Name of an array (length,) from an earlier stage.
         length: Length of that array.
-        steps: Number of iterations, including the current one; at least 2.
+        steps: Number of outputs, including the current one; at least 2.
         name: Name of the output array, (steps, length).
-        period: Iterations between outputs. By default it is the shortest interval of any box, until
+        period: Solver steps between outputs. By default the shortest interval of any box, until
             another one repeats. A gap right after the stream's first output is then noticed late.
     """
 

@@ -28,12 +28,11 @@ class Subsample:
 
     With `ranges`, only the sampled particles are transferred, as contiguous ranges at random
     offsets across the box. Every particle remains equally likely, but neighbours in memory are
-    correlated in space. With 64 ranges, the mean and histogram of 256 particles scatter up to 1.4
-    times as much as with uniform sampling; use 256 ranges for 4096 particles. Each range costs one
-    request per record component, so it always saves bytes but saves time only for boxes of a
-    million particles or on slow networks (`billow bench ranges`). Such a stage must precede all
-    others that use the species. Drawing by weight also transfers all weights, and reads a box in
-    full if they differ.
+    correlated in space, so use about 64 ranges for 256 particles and 256 for 4096. Each range
+    costs one request per record component, so it always saves bytes but saves time only for boxes
+    of a million particles or on slow networks (`billow bench ranges`). Such a stage must precede
+    all others that use the species. Drawing by weight also transfers all weights, and reads a box
+    in full if they differ.
 
     Attributes:
         particles: Number of particles to keep.
