@@ -29,7 +29,8 @@ learners:
 
 An override such as `learners.optimizer.lr=0.001` changes one of them. Where a description says
 None, write `null` in YAML. The [config reference](config.md) lists the keys that take a plug-in,
-and you can also [write your own](pytorch.md#plug-ins).
+and you can also [write your own](pytorch.md#plug-ins). Python's `help()` gives the method and the
+source of those that have only one line here.
 """
 
 # Each section has its config keys and the prefixes of its plug-ins. The longest prefix decides.
@@ -60,39 +61,92 @@ SECTIONS = {
     "Voting": ("`reducer.placement` and `reducer.redundancy`", ["workflow.votes."]),
     "Attacks": ("`learners.attacks` and `reducer.attacks`", ["learners.attacks:"]),
 }
-# Public modules whose classes take no settings from a config.
-NOT_CONFIGURED = (
-    "learners.collusion:",
-    "learners.learner:",
-    "learners.protocols:",
-    "learners.reducers.reducer:",
-    "learners.replay:",
-    "transforms.meshes:",
-    "workflow.monitor.",
-    "workflow.protocols:",
-    "workflow.state.",
-)
+# These sections have one row for each plug-in, with the first line of its docstring.
+BRIEF = ("Assignments of boxes", "All-reduce", "Aggregation rules", "Voting", "Attacks")
+# A plug-in's entry leaves out the settings that it shares with this one.
+SIMILAR = {
+    "producers.beams:CounterBeams": "producers.khi:KelvinHelmholtz",
+    "transforms.channel_normaliser:ChannelNormaliser": "transforms.normalise:RunningNormaliser",
+}
+# The public plug-ins by module. A name that has been released must stay.
+PLUGINS = {
+    "billow.loggers": "MLflow TensorBoard WandB",
+    "learners.attacks": (
+        "Constant Denormal Equivocate Forged GaussianNoise InOneLayer Infinite NotANumber "
+        "OldGradient OldWeights SignFlip Sometimes WrongPairs"
+    ),
+    "learners.autoencoder": "PointCloudVAE",
+    "learners.components.distances": "Chamfer Sinkhorn Sliced",
+    "learners.components.losses": "RelativeError",
+    "learners.deploy.skipping": "StochasticSkipping",
+    "learners.flows": "Conditional Joint",
+    "learners.graph_network": "GraphNetwork",
+    "learners.inversion": "SpectrumInversion",
+    "learners.mixture": "CloudMixture",
+    "learners.optimizers": "Adam SGD",
+    "learners.posterior": "CalibratedInversion",
+    "learners.reducers": (
+        "AdaptiveClipping Bucketing Bulyan CentredClipping GeometricMedian Krum Mean "
+        "MeanAroundMedian Median MinimumDiameter MultiKrum NearestNeighbourMixing TrimmedMean"
+    ),
+    "learners.reducers.compression": "HardThreshold",
+    "learners.replay_policies": "ByLoss Everyone Oldest TimeBalanced Uniform",
+    "learners.supervised": "Supervised",
+    "learners.temporal": "CloudFromHistory",
+    "learners.unet": "UNet",
+    "producers.beams": "CounterBeams",
+    "producers.flow": "VortexFlow",
+    "producers.khi": "KelvinHelmholtz",
+    "producers.radiation": "Radiation",
+    "producers.recording": "Recording",
+    "transforms.channel_normaliser": "ChannelNormaliser",
+    "transforms.columns": "Columns",
+    "transforms.edge": "Edge",
+    "transforms.fields": "Assemble Channels Coarsen Crop Mask NextStep Parameters Patch",
+    "transforms.folds": "Fold",
+    "transforms.graph": "Graph",
+    "transforms.history": "History",
+    "transforms.normalise": "RunningNormaliser",
+    "transforms.phase_space": "PhaseSpace",
+    "transforms.select": "Boxes",
+    "transforms.spectrum": "LogSpectrum",
+    "transforms.subsample": "Subsample",
+    "transforms.symmetry": "Mirror",
+    "workflow.averaging": "Cheapest Direct Grid Mesh Ring",
+    "workflow.ingest.assignments": "Balanced Broadcast RoundRobin SameHostFirst Slabs",
+    "workflow.votes.placements": "Fixed Latin Redrawn",
+    "workflow.votes.redundancy": "Adaptive",
+}
 SCALARS = {bool: "boolean", int: "integer", float: "number", str: "string", Path: "path"}
 REQUIRED = inspect.Parameter.empty
 
 
+def plugin_paths() -> set[str]:
+    """Return the "module:Name" of every public plug-in."""
+    return {f"{module}:{one}" for module, names in PLUGINS.items() for one in names.split()}
+
+
 def public_paths() -> set[str]:
-    """Return the "module:Name" of every entry in the API page's table of modules."""
+    """Return those, and every entry in the API page's table of other modules."""
     page = Path(__file__).with_name("api.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(\w+\.[\w.]+)` \| ((?:`\w+`(?:, )?)+) \|$", page, re.M)
-    return {f"{module}:{one}" for module, names in rows for one in re.findall(r"\w+", names)}
+    others = {f"{module}:{one}" for module, names in rows for one in re.findall(r"\w+", names)}
+    return plugin_paths() | others
 
 
 def render() -> str:
     """Return the page. Raises ValueError if a plug-in has no section or an undescribed setting."""
-    paths = [path for path in public_paths() if not path.startswith(NOT_CONFIGURED)]
-    paths.sort(key=lambda path: path.partition(":")[2])
+    paths = sorted(plugin_paths(), key=lambda path: path.partition(":")[2])
     public = {resolve_name(path) for path in paths}
     parts = [INTRODUCTION]
     for title, (keys, _) in SECTIONS.items():
         parts.append(f"## {title}\n\nThese plug-ins go under {keys}.\n")
-        for path in paths:
-            if _section(path) == title:
+        members = [path for path in paths if _section(path) == title]
+        if title in BRIEF:
+            header = "| `use` | Description | Settings (default) |\n|---|---|---|\n"
+            parts.append(header + "".join(map(_brief_row, members)))
+        else:
+            for path in members:
                 parts.extend(_entry(path, public))
     return "\n".join(parts)
 
@@ -101,7 +155,7 @@ def _section(path: str) -> str:
     titles = {prefix: title for title, (_, prefixes) in SECTIONS.items() for prefix in prefixes}
     matching = [prefix for prefix in titles if path.startswith(prefix)]
     if not matching:
-        raise ValueError(f"{path} has no section. Add it to SECTIONS or NOT_CONFIGURED.")
+        raise ValueError(f"{path} has no section. Add it to SECTIONS.")
     return titles[max(matching, key=len)]
 
 
@@ -109,20 +163,52 @@ def _entry(path: str, public: set[type]) -> Iterator[str]:
     plugin = resolve_name(path)
     yield f"### {plugin.__name__}\n\n`use: {path}`\n"
     yield _escape(parse(plugin.__doc__).description or "").strip() + "\n"
-    if rows := "".join(_rows(plugin, public)):
-        yield "| Setting | Type | Default | Description |\n|---|---|---|---|\n" + rows
+    rows = list(_rows(plugin, public))
+    if path in SIMILAR:
+        similar = resolve_name(SIMILAR[path])
+        shared = set(_rows(similar, public))
+        rows = [row for row in rows if row not in shared]
+        own = _descriptions(plugin)
+        lacking = ", ".join(f"`{name}`" for name in _descriptions(similar) if name not in own)
+        exception = f", except {lacking}" if lacking else ""
+        yield f"It also has the settings of {_type(similar, public)}{exception}.\n"
+    if rows:
+        yield "| Setting | Type | Default | Description |\n|---|---|---|---|\n" + "".join(rows)
 
 
-def _rows(plugin: type, public: set[type], prefix: str = "") -> Iterator[str]:
-    descriptions = {
-        parameter.arg_name: " ".join((parameter.description or "").split())
+def _brief_row(path: str) -> str:
+    plugin = resolve_name(path)
+    summary = _cell(parse(plugin.__doc__).short_description or "")
+    descriptions = _descriptions(plugin)
+    settings = " ".join(
+        f"`{name}` ({_default(default)}): {descriptions[name]}"
+        for name, _, default in _settings(plugin)
+    )
+    return f"| `{path}` | {summary} | {settings} |\n"
+
+
+def _descriptions(plugin: type) -> dict[str, str]:
+    """Return the description of each setting, as a cell of a table."""
+    documented = {
+        parameter.arg_name: _cell(parameter.description or "")
         for base in reversed(plugin.__mro__)
         for parameter in parse(base.__doc__).params
     }
-    for name, hint, default in _settings(plugin):
-        if not descriptions.get(name):
+    names = [name for name, _, _ in _settings(plugin)]
+    for name in names:
+        if not documented.get(name):
             raise ValueError(f"The docstring of {plugin.__name__} does not describe '{name}'.")
-        text = _escape(descriptions[name]).replace("|", r"\|")
+    return {name: documented[name] for name in names}
+
+
+def _cell(text: str) -> str:
+    return _escape(" ".join(text.split())).replace("|", r"\|")
+
+
+def _rows(plugin: type, public: set[type], prefix: str = "") -> Iterator[str]:
+    descriptions = _descriptions(plugin)
+    for name, hint, default in _settings(plugin):
+        text = descriptions[name]
         yield f"| `{prefix}{name}` | {_type(hint, public)} | {_default(default)} | {text} |\n"
         for option in get_args(hint):
             if _is_nested(option, public):

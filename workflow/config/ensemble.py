@@ -160,8 +160,8 @@ class EnsembleConfig(ConfigSection):
     design: Annotated[str | PlugIn | None, BeforeValidator(_check_design)] = Field(
         None,
         description="`grid`, `list`, `sobol`, `latin`, `adaptive`, or a "
-        "[plug-in](research.md#steering). By default `sobol` for a number of `members`, and `grid` "
-        "without them.",
+        "[plug-in](ensembles.md#steering). By default `sobol` for a number of `members`, and "
+        "`grid` without them.",
     )
     concurrency: SmallCount = Field(4, description="Number of members that run at once.")
     order: Literal["fixed", "arrival"] = Field(

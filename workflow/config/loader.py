@@ -69,7 +69,7 @@ class Config(ConfigSection):
     source: SourceConfig = Field(description="The simulation or recording to learn from.")
     transforms: TransformsConfig = Field(description="How frames are turned into training samples.")
     validation: ValidationConfig = Field(
-        ValidationConfig(), description="Iterations that are held out to measure the loss."
+        ValidationConfig(), description="Outputs that are held out to measure the loss."
     )
     replay: ReplayConfig = Field(ReplayConfig(), description="Replay buffer and batch composition.")
     learners: LearnersConfig = Field(description="Model, optimizer and checkpoints.")
@@ -78,7 +78,7 @@ class Config(ConfigSection):
     cluster: ClusterConfig = Field(ClusterConfig(), description="Ray cluster and resources.")
     diagnosis: DiagnosisConfig = Field(DiagnosisConfig(), description="Telemetry and diagnosis.")
     callbacks: list[PlugIn] = Field(
-        [], description="[Code](research.md#callbacks) that sees the model at each validation."
+        [], description="[Code](pytorch.md#callbacks) that sees the model at each validation."
     )
     loggers: list[PlugIn] = Field([], description="[Trackers](monitoring.md#loggers) of metrics.")
     faults: list[FaultConfig] = Field([], description="Faults to inject, for testing.")

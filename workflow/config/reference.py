@@ -7,13 +7,12 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, get_origin
 
-from workflow.config.aliases import join, old_key
+from workflow.config.aliases import join
 from workflow.config.key_hints import section_in
-from workflow.config.loader import MAX_PROBLEMS, Config
+from workflow.config.loader import Config
 from workflow.config.paths import PATH_WORDS
-from workflow.config.section import MAX_NAME_BYTES, ConfigSection
-from workflow.config.yaml import MAX_DEPTH, MAX_FILE_BYTES, MAX_KEY_LENGTH, MAX_VALUES, TEXT_KEYS
-from workflow.plugins import MAX_COUNT, MAX_PARTICLES, MAX_REPEATS, MAX_SIZE
+from workflow.config.section import ConfigSection
+from workflow.config.yaml import TEXT_KEYS
 
 COMMAND = "python -m workflow.config.reference > docs/config.md"
 
@@ -28,15 +27,9 @@ _INTRODUCTION = f"""\
 A config is a YAML file that describes one run. It needs a `source` of data, the `transforms` that
 make samples of it, and the `learners` with their model and optimizer. All other keys have defaults.
 
-```sh
-billow init > my.yaml                    # write a starter config
-billow check my.yaml                     # validate it without starting anything
-billow run my.yaml replay.batch_size=16  # run it, with one key changed
-```
-
 This page lists the [keys](#keys) of the sections. A mapping with the key `use` names a plug-in,
 whose other keys are in the [plug-in reference](plugins.md). If you put a key in the wrong section,
-or use a [PyTorch name](coming-from-pytorch.md) such as `epochs`, the error names the right key.
+or use a [PyTorch name](pytorch.md) such as `epochs`, the error names the right key.
 `billow schema` prints a JSON schema for editors, and `load_config` also accepts a Python dict.
 
 Each run saves its config, with all defaults filled in, as `config.yaml` in its folder. That file
@@ -58,13 +51,12 @@ These rules apply to files and overrides, including the fields of plug-ins.
 | `{{use: "package.module:Name", ...}}` | A plug-in; the other keys are its fields |
 
 The values of {", ".join(f"`{key}`" for key in TEXT_KEYS)} are always text, so `name: 007` and
-`name: no` need no quotes. Unknown keys, duplicate keys and custom tags are errors. Files may be
-UTF-8 or UTF-16, with or without a byte order mark, and with Unix or Windows line endings.
+`name: no` need no quotes. Unknown keys, duplicate keys and custom tags are errors.
 
 ## Overrides
 
 ```sh
-billow run my.yaml learners.count=4 transforms.chain.0.particles=1e3 'reducer={{rule: median}}'
+billow run my.yaml learners.count=4 transforms.chain.0.unroll=2 'reducer={{rule: median}}'
 ```
 
 An override is a dotted key, `=`, and a YAML value. Numbers in the key index lists. Overrides apply
@@ -87,34 +79,11 @@ Other plug-in fields of type `pathlib.Path` get step 1 only. A run folder's `con
 the resolved paths. They are not expanded again, so the run can be resumed from another folder. Your
 own modules must then be installed or on `PYTHONPATH`.
 
-## Size limits
-
-The tables under [Keys](#keys) give the range of each key; most of those without a stated
-maximum are limited to 10⁹. In addition:
-
-| Quantity | Maximum |
-|---|---|
-| File size | {MAX_FILE_BYTES // 2**20} MiB |
-| Nesting | {MAX_DEPTH} levels |
-| Keys and values, counting each use of a YAML alias | {MAX_VALUES:,} |
-| Length of a key | {MAX_KEY_LENGTH} characters |
-| Length of a run or stream name | {MAX_NAME_BYTES} bytes |
-| Problems listed in one error | {MAX_PROBLEMS} |
-| Simulation steps | {MAX_COUNT:,} |
-| Simulation ranks, threads and hosts; blocks of a flow network | {MAX_REPEATS:,} |
-| Cells per axis, frequencies, bins, layer width, repeats of a recording | {MAX_SIZE:,} |
-| Simulated particles per species | 10¹⁰ |
-| Particles per sample | {MAX_PARTICLES:,} |
-| Cells of a `Mesh` all-reduce; dimensions of a `Grid` | 256; 16 |
-| Model parameters | 2³¹, and at most one per 8 bytes of the driver machine's memory |
-
-Your own plug-ins set their own ranges; only the limit on model parameters applies to them. A config
-within the limits can still need more memory than a machine has; `billow check` prints an estimate.
-
 ## Keys
 
-The old spelling of a key, in parentheses, is still read from files and overrides. A file may
-contain only one of the two.
+Most keys without a stated maximum are limited to 10⁹. A model may have 2³¹ parameters, and at most
+one per 8 bytes of the driver machine's memory. [Old spellings](upgrading.md#config-keys) of keys
+are still read.
 """
 
 
@@ -131,11 +100,9 @@ def _section(model: type[ConfigSection], path: str) -> Iterator[str]:
     yield "\n| Key | Type | Default | Description |\n|---|---|---|---|"
     children = []
     for key, field in model.model_fields.items():
-        old = key if model.KEY is None else old_key(model.KEY, key)
-        alias = f" (`{old}`)" if old != key else ""
         default = "required" if field.is_required() else _default(field.default)
         kind = _type(schema["properties"][key])
-        yield f"| `{key}`{alias} | {kind} | {default} | {field.description} |"
+        yield f"| `{key}` | {kind} | {default} | {field.description} |"
         if child := section_in(field.annotation):
             suffixes: dict[Any, str] = {list: ".N", dict: ".NAME"}
             suffix = suffixes.get(get_origin(field.annotation), "")

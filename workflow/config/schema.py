@@ -54,7 +54,7 @@ class TransformsConfig(ConfigSection):
 
     count: SmallCount = Field(
         2,
-        description="Number of transform actors. For files whose iterations are one box of less "
+        description="Number of transform actors. For files whose outputs are one box of less "
         "than 128 KiB, the default is 1.",
     )
     chain: Annotated[list[PlugIn], Field(min_length=1)] = Field(
@@ -68,8 +68,7 @@ class TransformsConfig(ConfigSection):
     )
     boxes_per_actor: Count | None = Field(
         None,
-        description="Maximum number of boxes that an actor reads per iteration. Unlimited by "
-        "default.",
+        description="Maximum number of boxes that an actor reads per output. Unlimited by default.",
     )
     normaliser: PlugIn | None = Field(
         None,
@@ -79,7 +78,7 @@ class TransformsConfig(ConfigSection):
     )
     prefetch: Count = Field(
         4,
-        description="Number of transformed iterations that may wait for the replay buffer. For "
+        description="Number of transformed outputs that may wait for the replay buffer. For "
         "such small files, the default is 32. Many readers may exceed it; see "
         "[leases](architecture.md#leases).",
     )
@@ -96,9 +95,9 @@ def _as_list(given: object) -> object:
 
 
 class ValidationConfig(ConfigSection):
-    """Validation data: iterations that are never used for training.
+    """Validation data: outputs that are never used for training.
 
-    Each iteration is a window of earlier simulation time, so the loss over all windows measures
+    Each output is a window of earlier simulation time, so the loss over all windows measures
     forgetting. The summary's `loss_first` and `loss_last` are validation losses.
     """
 
@@ -106,16 +105,16 @@ class ValidationConfig(ConfigSection):
 
     data: Annotated[list[Location], BeforeValidator(_as_list)] = Field(
         [],
-        description="A [fixed validation set](research.md#a-fixed-validation-set): files or "
+        description="A [fixed validation set](scores.md#a-fixed-validation-set): files or "
         "configs, as for `billow evaluate --on`. Nothing is then held out.",
     )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6,
-        description="One in this many iterations is used for validation. `NextStep` "
+        description="One in this many outputs is used for validation. `NextStep` "
         "multiplies the default by `history + unroll - 1`.",
     )
     windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
-        16, description="Maximum number of validation iterations kept, spread evenly over the run."
+        16, description="Maximum number of validation outputs kept, spread evenly over the run."
     )
     max_samples: Count = Field(
         256, description="Maximum number of samples kept, divided equally among the windows."
@@ -137,7 +136,7 @@ class ValidationConfig(ConfigSection):
     criterion: Text | None = Field(
         None,
         description="The number that `keep_best` and `patience` minimise: a loss term, or one that "
-        "a [callback](research.md#callbacks) returns. Implies `keep_best`.",
+        "a [callback](pytorch.md#callbacks) returns. Implies `keep_best`.",
     )
 
     @property
@@ -406,7 +405,7 @@ class LimitsConfig(ConfigSection):
         100, description="Maximum training steps from replay while waiting for a lost producer."
     )
     max_dropped: Annotated[float, Field(gt=0, le=1)] = Field(
-        0.9, description="Fraction of dropped boxes above which the run stops."
+        0.9, description="Fraction of dropped frames above which the run stops."
     )
 
 

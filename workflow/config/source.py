@@ -57,16 +57,16 @@ class StreamConfig(ConfigSection):
     on_full: OnFull = Field(
         "block", description="What the producer does when its queue is full (SST only)."
     )
-    queue: Count = Field(2, description="Number of iterations that may wait in memory for readers.")
+    queue: Count = Field(2, description="Number of outputs that may wait in memory for readers.")
     max_stall_s: Seconds | None = Field(
         None,
         description="With `block` or `spill`: seconds that the simulation waits before it drops "
-        "the newest iteration. Unlimited by default.",
+        "the newest output. Unlimited by default.",
     )
     max_end_stall_s: Seconds | None = Field(
         None,
         description="Seconds without reader progress at the end of the stream before queued "
-        "iterations are lost and the producer fails. Unlimited by default.",
+        "outputs are lost and the producer fails. Unlimited by default.",
     )
     on_no_reader: OnNoReader = Field(
         "wait", description="What the producer does while no reader is connected."
@@ -123,7 +123,7 @@ class StreamConfig(ConfigSection):
 
 
 class SecondaryStreamConfig(ConfigSection):
-    """A secondary stream of the same simulation, joined with the main stream by iteration."""
+    """A further stream of the simulation, joined with the main stream output by output."""
 
     contact: Location = Field(
         description="Path of an SST contact file, or of a BP, HDF5 or JSON series."
@@ -133,7 +133,7 @@ class SecondaryStreamConfig(ConfigSection):
         None, description="ADIOS2 engine parameters. By default those of `source.stream`."
     )
     window: Count = Field(
-        4, description="Number of iterations that one stream may be ahead of the other."
+        4, description="Number of outputs that one stream may be ahead of the other."
     )
 
     @model_validator(mode="before")
@@ -176,7 +176,7 @@ class SourceConfig(ConfigSection):
     layout: SourceLayout | None = Field(
         None,
         description="The meaning of the arrays of a source that is not openPMD; see "
-        "[layouts](layouts.md). `billow init --from` writes it.",
+        "[layouts](input-formats.md#layouts). `billow init --from` writes it.",
     )
     ensemble: EnsembleConfig | None = Field(
         None, description="Run the `producer`, or a command, many times with different parameters."
@@ -195,7 +195,7 @@ class SourceConfig(ConfigSection):
     tiles: dict[Name, Count] = Field(
         {},
         description="Number of tiles per position axis: `{x: 2, z: 4}`. Tiles replace the writer's "
-        "boxes, and each yields one sample per iteration.",
+        "boxes, and each yields one sample per output.",
     )
     record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
     secondary_streams: dict[Name, SecondaryStreamConfig] = Field(
@@ -237,7 +237,7 @@ class SourceConfig(ConfigSection):
 
     @property
     def tile_count(self) -> int:
-        """The number of tiles per iteration, or 0 if the writer's boxes are used."""
+        """The number of tiles per output, or 0 if the writer's boxes are used."""
         return math.prod(self.tiles.values()) if self.tiles else 0
 
     @model_validator(mode="after")
