@@ -120,14 +120,25 @@ def tutorial(executable, tmp_path_factory):
         return folder, following.result(), metrics
 
 
-def test_tutorial_leads_from_the_wheel_to_a_live_loss_and_a_comparison(tutorial):
-    _, printed, metrics = tutorial
+def rollout_errors(text):
+    return {who: float(value) for who, value in re.findall(r"20 steps, (\w+): (\S+)", text)}
+
+
+def test_tutorial_leads_from_the_wheel_to_a_live_loss_and_a_picture(tutorial):
+    folder, _, metrics = tutorial
     assert "billow_loss{" in metrics
-    assert all(text in printed[-1] for text in ("first", "second", "0.001"))
+    assert (folder / "rollout.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_tutorial_rollout_beats_persistence_as_shown(tutorial):
+    """The tutorial's script computes both errors in NumPy, from the solver's own output."""
+    real = rollout_errors(tutorial[1][-1])
+    assert real["model"] < real["persistence"] / 5
+    assert real == pytest.approx(rollout_errors(TUTORIAL.read_text(encoding="utf-8")), abs=0.05)
 
 
 def test_tutorial_shows_the_real_final_block(tutorial):
-    (shown,) = (code for language, code in blocks(TUTORIAL) if language == "text")
+    (shown,) = (code for _, code in blocks(TUTORIAL) if code.startswith("status "))
     output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
     real = output[output.rindex("\nstatus ") + 1 :]
     score = r"\d+\.\d+(?:e-\d+)?"
@@ -142,6 +153,8 @@ def test_guide_runs(page, tutorial, tmp_path):
     shutil.copytree(tutorial[0], tmp_path, dirs_exist_ok=True)
     (tmp_path / "configs").symlink_to(ROOT / "configs")
     follow(page, tmp_path, Path(sys.executable).parent, PYTHONPATH=str(ROOT))
+    for file in [*tutorial[0].glob("*.py"), *tutorial[0].glob("*.yaml")]:
+        assert (tmp_path / file.name).read_bytes() == file.read_bytes(), f"{file.name} changed"
 
 
 @pytest.mark.parametrize("code", FRAGMENTS)
