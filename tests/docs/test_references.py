@@ -13,6 +13,8 @@ from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
 from workflow.cli.app import _benchmarks, _parse, _parser
 from workflow.compat import canonical
+from workflow.compat.tables.config import CONFIG_KEYS
+from workflow.config.aliases import join
 
 PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"
 each_page = pytest.mark.parametrize("page", PAGES, ids=name)
@@ -100,12 +102,34 @@ def test_the_manual_and_the_examples_use_only_public_names():
     assert {path for path in used if not path.startswith("benchmarks.")} <= public_paths()
 
 
-def test_cli_page_lists_exactly_the_commands_and_flags():
-    root = _parser()
-    (commands,) = (a.choices for a in root._actions if isinstance(a, argparse._SubParsersAction))
-    intro, *parts = re.split(r"^## ([a-z-]+)$", prose(DOCS / "cli.md"), flags=re.M)
-    sections = dict(zip(parts[::2], parts[1::2], strict=True))
-    assert sections.keys() == commands.keys()
-    for parser, text in [(root, intro), *((commands[c], sections[c]) for c in commands)]:
-        flags = {flag for action in parser._actions for flag in action.option_strings}
-        assert {"-h", "--help", *re.findall(r"--[a-z][a-z-]*", text)} == flags, parser.prog
+def commands():
+    (action,) = (a for a in _parser()._actions if isinstance(a, argparse._SubParsersAction))
+    return action.choices
+
+
+def test_cli_page_lists_exactly_the_commands():
+    table = prose(DOCS / "cli.md").partition("\n## ")[0]
+    cells = " ".join(re.findall(r"^\| (`.+?`) \|", table, re.M))
+    assert sorted(re.findall(r"[a-z-]+", cells)) == sorted(commands())
+
+
+def test_help_describes_every_flag():
+    for command, parser in commands().items():
+        assert not [a.dest for a in parser._actions if a.option_strings and not a.help], command
+
+
+def test_upgrading_page_lists_exactly_the_old_keys():
+    rows = re.findall(r"^\| `([\w.]+)` \| `(\w+)` \|$", prose(DOCS / "upgrading.md"), re.M)
+    assert dict(rows) == {
+        join(section, new): old
+        for section, renamed in CONFIG_KEYS.items()
+        for old, new in renamed.items()
+    }
+
+
+def test_readme_and_tutorial_give_the_same_short_reading_order():
+    (row,) = re.findall(r"^\| Read in this order .*", prose(ROOT / "README.md"), re.M)
+    order = re.findall(r"\(docs/(.+?)\)", row)
+    later = re.findall(r"^\d+\. \[.+?\]\((.+?)\)", prose(DOCS / "tutorial.md"), re.M)
+    assert order == ["tutorial.md", *later]
+    assert len(order) <= 10
