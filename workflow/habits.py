@@ -41,7 +41,7 @@ _ADVICE = {
     ),
     "amp precision mixed_precision": "Set learners.model.autocast to bfloat16.",
     "early_stopping": "Set validation.patience.",
-    "val_split validation_split": "validation.every holds out one in so many iterations.",
+    "val_split validation_split": "validation.every holds out one in so many outputs.",
     "pretrained state_dict ckpt_path": "learners.model.init_from names the initial weights.",
 }
 

@@ -73,7 +73,7 @@ examples:
 REPLAY_EXAMPLES = """examples:
   billow replay khi.zarr --stream khi.sst                            # at the recorded pace
   billow replay khi.zarr --stream khi.sst --every 0 --readers 2      # as fast as two readers allow
-  billow replay simData_%06T.bp5 --stream khi.sst --every 0.5        # two iterations a second
+  billow replay simData_%06T.bp5 --stream khi.sst --every 0.5        # two outputs a second
 """
 JOIN = "producers.join:join"  # looked up by name, as a config's plug-ins are
 JOIN_EXAMPLES = """A producer with `hosts: 2` or more computes some of its ranks and waits for
@@ -234,7 +234,7 @@ def _parser() -> argparse.ArgumentParser:
         "--every",
         type=float,
         metavar="S",
-        help="seconds between iterations; 0 is as fast as readers allow (default: as recorded)",
+        help="seconds between outputs; 0 is as fast as readers allow (default: as recorded)",
     )
     replay.add_argument(
         "--readers", type=int, default=1, help="readers to wait for at the start (default: 1)"

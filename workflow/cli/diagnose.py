@@ -175,7 +175,7 @@ def score_lines(result: Mapping[str, Any]) -> Iterator[str]:
 
     row = "{:14} {:14} {:14} {:>7} {:>10} {:>9} {:>11}".format
     yield ""
-    yield row("fault", "target", "diagnosis", "after", "step rate", "recovery", "boxes lost")
+    yield row("fault", "target", "diagnosis", "after", "step rate", "recovery", "frames lost")
     for fault in result["faults"]:
         yield row(
             fault["type"],
@@ -198,7 +198,7 @@ def score_lines(result: Mapping[str, Any]) -> Iterator[str]:
     weights = {True: "equal", False: "DIFFERENT", None: "unavailable"}[result["weights_agree"]]
     yield (
         f"The ledger is {'closed' if result['ledger_closed'] else 'OPEN'} and the weights are "
-        f"{weights} after {result['training_steps']} steps. Boxes lost: {result['frames_lost']}; "
+        f"{weights} after {result['training_steps']} steps. Frames lost: {result['frames_lost']}; "
         f"updates skipped: {result['updates_skipped']}; restarts: {result['restarts']}."
     )
     if result["memory_growth"] is not None:

@@ -129,7 +129,7 @@ def _self_stream() -> str:
     began = time.monotonic()
     with closing(self_test.ProbeWriter()) as writer:
         self_test.read_stream(writer.contact())
-    return f"{self_test.STEPS} iterations from a subprocess in {time.monotonic() - began:.1f} s"
+    return f"{self_test.STEPS} outputs from a subprocess in {time.monotonic() - began:.1f} s"
 
 
 def _ray(config: Config | None) -> str:

@@ -32,7 +32,7 @@ def _recording_of(config: Config) -> RecordingInfo | None:
 def _describe_recording(recorded: RecordingInfo) -> str:
     first, last = recorded.iterations[0], recorded.iterations[-1]
     end = "" if recorded.finished else ", unfinished (still being written, or truncated)"
-    return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
+    return f"recorded: {len(recorded.iterations)} outputs, iterations {first} to {last}{end}"
 
 
 def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> None:
@@ -58,7 +58,11 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
     lines = [
         f"config '{config.name}' is valid; nothing was started.",
         f"source '{config.source.name}': "
-        + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
+        + (
+            f"{plan.boxes} box{'es' * (plan.boxes != 1)} per output"
+            if plan.boxes is not None
+            else "boxes not known yet"
+        )
         + (f", records {', '.join(plan.records)}" if plan.records else ""),
         *([_describe_recording(recorded)] if recorded else []),
         "samples: "
@@ -66,7 +70,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
         f"{config.learners.count} learners"
         + (f" of {config.learners.stages.count} stages" if config.learners.stages else "")
         + f", quorum {config.reducer.wanted(config.gradients)}",
-        "memory, excluding process overhead, for iterations of "
+        "memory, excluding process overhead, for outputs of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
         *map(str, estimate(plan, size=size, sample=sample)),
         *([str(peak)] if peak else []),
@@ -77,7 +81,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
             f"note: '{contact}' does not exist yet; a run waits {stream.open_timeout_s:g} s for it"
         )
     if stream.parameters.get("QueueFullPolicy") == "Discard":
-        lines.append("note: QueueFullPolicy Discard loses the NEWEST iterations when readers lag")
+        lines.append("note: QueueFullPolicy Discard loses the NEWEST outputs when readers lag")
     for line in lines:
         console.print(escape(line), soft_wrap=True)
     sys.stdout.flush()

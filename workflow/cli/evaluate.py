@@ -51,7 +51,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     )
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
     command.add_argument(
-        "--draws", type=int, default=20, help="draws of a stochastic model per box (default: 20)"
+        "--draws", type=int, default=20, help="draws of a stochastic model per sample (default: 20)"
     )
     command.add_argument(
         "--trust", action="append", metavar="PACKAGE", help="a package that an export may import"

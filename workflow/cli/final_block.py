@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -13,31 +14,32 @@ from rich.text import Text
 
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.next_commands import next_commands
-from workflow.errors import CheckpointError
-from workflow.monitor.run_stats import one_line, sanitise
+from workflow.errors import CheckpointError, DataError
+from workflow.monitor.run_stats import as_int, one_line, sanitise
 from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
+from workflow.monitor.wording import (
+    OUTCOMES,
+    counted,
+    explain_metric,
+    frame_noun,
+    is_only_input,
+    outcome_counts,
+)
 from workflow.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
+from workflow.state.journal import run_file
+from workflow.state.journal_reader import events_reversed
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path
-from workflow.windows.tracks import FILLING, HELD_OUT
 
 Summary = Mapping[str, Any]
 Rows = Iterator[tuple[str, str]]
 
 MOST_LINES = 40  # of a row
-MOST_LISTED = 3  # warnings, and reasons for missing boxes
+MOST_LISTED = 3  # warnings, and reasons for missing frames
 MOST_MEMBERS = 10
-OUTCOMES = {
-    "trained": "trained on",
-    "held_out": "held out",
-    "inputs": "only inputs",
-    "untrained": "never drawn",
-    "dropped": "dropped",
-    "unread": "not yet read",
-    "before_join": "sent before the run joined",
-}
+SAMPLED_OUTPUTS = 64  # the newest ones, which show whether a run has several boxes
 
 
 def print_summary(summary: Summary, folder: Path) -> None:
@@ -46,7 +48,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
         ("status", _status(summary)),
         *_training(summary),
         *_validation(summary),
-        *_data(summary),
+        *_data(summary, _frame_noun(folder)),
         *_ensemble(summary),
         *_faults(summary),
         *_warnings(summary, folder),
@@ -61,10 +63,6 @@ def print_summary(summary: Summary, folder: Path) -> None:
         indented = f"\n{'':{width}}".join(lines)
         heading = sanitise(label).ljust(width)
         console.print(Text.assemble((heading, "bold"), (indented, styles.get(label, ""))))
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def _state(summary: Summary) -> str:
@@ -82,7 +80,9 @@ def _status(summary: Summary) -> str:
 
 
 def _training(summary: Summary) -> Rows:
-    text = f"{_count(summary['training_steps'], 'step')} on {_count(summary['samples'], 'sample')}"
+    text = (
+        f"{counted(summary['training_steps'], 'step')} on {counted(summary['samples'], 'sample')}"
+    )
     text += f" in {summary['wall_s']:.0f} s"
     if devices := summary.get("devices"):
         text += f", on {describe_devices(devices)}"
@@ -98,7 +98,7 @@ def _validation(summary: Summary) -> Rows:
     if first is None or last is None:
         text = "not measured"
     else:  # summary.json stores NaN and infinity as text
-        text = f"held-out loss {float(last):.4g} (untrained: {float(first):.4g})"
+        text = f"validation loss {float(last):.4g} (untrained: {float(first):.4g})"
         text += _validation_notes(summary.get("validation") or {})
     if summary["training_steps"]:
         yield "validation", text
@@ -106,8 +106,9 @@ def _validation(summary: Summary) -> Rows:
         baselines = {name: float(value) for name, value in scores["baselines"].items()}
         metric = scores["metric"]
         if "samples" in scores:
-            metric += f" on {_count(scores['samples'], 'sample')}"
-        yield "baselines", verdict(metric, float(scores["value"]), baselines, None)
+            metric += f" on {counted(scores['samples'], 'sample')}"
+        text = verdict(metric, float(scores["value"]), baselines, None)
+        yield "baselines", f"{text}\n{explain_metric(scores['metric'])}".rstrip()
     if best := summary.get("best"):
         criterion = best.get("criterion", "loss")
         text = f"step {best['step']}, {criterion} {float(best['loss']):.4g}"
@@ -116,7 +117,7 @@ def _validation(summary: Summary) -> Rows:
 
 def _validation_notes(facts: Mapping[str, Any]) -> str:
     """Return the number of samples, and the reasons to distrust their loss."""
-    lines = [f" on {_count(facts['samples'], 'sample')}" if facts else ""]
+    lines = [f" on {counted(facts['samples'], 'sample')}" if facts else ""]
     if repeated := facts.get("in_training_data"):
         lines.append(f"{repeated} of them are identical to training data")
     elif facts.get("between_training_outputs"):
@@ -128,30 +129,37 @@ def _validation_notes(facts: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _data(summary: Summary) -> Rows:
-    counts = dict(summary["ledger"])
-    reasons = Counter[str](counts["reasons"])
-    # No time window ends at these boxes, which is no loss of data.
-    expected = [why for why in reasons if why.endswith((FILLING, HELD_OUT))]
-    counts["inputs"] = sum(reasons.pop(why) for why in expected)
-    counts["dropped"] = counts.get("dropped", 0) - counts["inputs"]
-    parts = [f"{counts[name]} {words}" for name, words in OUTCOMES.items() if counts.get(name)]
-    parts.append(f"{counts.get('lost') or 'none'} lost")
+def _frame_noun(folder: Path) -> str:
+    boxes = 0
+    with suppress(OSError, DataError):
+        outputs = events_reversed(run_file(folder), ["stream/iteration"])
+        for _, event in islice(outputs, SAMPLED_OUTPUTS):
+            boxes = max(boxes, as_int(event.get("value")) or 0)
+    return frame_noun(boxes) if boxes else "frame"
+
+
+def _data(summary: Summary, noun: str) -> Rows:
+    ledger = summary["ledger"]
+    counts = outcome_counts(ledger)
+    reasons = Counter({why: n for why, n in ledger["reasons"].items() if not is_only_input(why)})
+    parts = [f"{count} {OUTCOMES[name]}" for name, count in counts.items() if count]
+    if not counts["lost"]:
+        parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
-    yield "data", f"{counts['produced']} boxes: {', '.join(parts)}{unexplained}"
+    yield "data", f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
     status_explains_drops = "limits.max_dropped" in summary["reason"]
     for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:
         if text := _reasons(reasons, f"{outcome}: "):
             yield outcome, text
     for name, join in summary["partners"].items():
-        matched = f"{join['matched']} of its {join['iterations']} iterations matched"
+        matched = f"{join['matched']} of its {join['iterations']} outputs matched"
         yield f"with {name}", f"{matched}, {join['state'] or 'running'}"
     for facts in summary["recording"]:
         yield "recording", _recording(facts)
 
 
 def _reasons(reasons: Counter[str], prefix: str) -> str:
-    """Return the most frequent reasons for one outcome, with their numbers of boxes."""
+    """Return the most frequent reasons for one outcome, with their numbers of frames."""
     found = [(why, n) for why, n in reasons.most_common() if why.startswith(prefix)]
     shown = [f"{n} by {why.removeprefix(prefix)}" for why, n in found[:MOST_LISTED]]
     return "; ".join(shown + ["more in summary.json"] * (len(found) > len(shown)))
@@ -160,7 +168,7 @@ def _reasons(reasons: Counter[str], prefix: str) -> str:
 def _recording(facts: Mapping[str, Any]) -> str:
     missing = "".join(f", {facts[name]} {what}" for name, what in MISSING.items() if facts[name])
     end = facts["end"].replace("_", " ") + (f": {facts['why']}" if facts["why"] else "")
-    return f"{facts['iterations']} iterations in {facts['archive']}{missing}; {end}"
+    return f"{facts['iterations']} outputs in {facts['archive']}{missing}; {end}"
 
 
 def _ensemble(summary: Summary) -> Rows:
@@ -168,7 +176,7 @@ def _ensemble(summary: Summary) -> Rows:
         return
     text = f"{ensemble['done']} of {ensemble['total']} members done"
     if ensemble["retries"]:
-        text += f", {_count(ensemble['retries'], 'repeated attempt')}"
+        text += f", {counted(ensemble['retries'], 'repeated attempt')}"
     if failed := [member for member in ensemble["members"] if member["state"] == "failed"]:
         values = ", ".join(f"{name}={value}" for name, value in failed[0]["parameters"].items())
         text += f", {len(failed)} failed: member {failed[0]['member']}"
@@ -185,9 +193,9 @@ def _faults(summary: Summary) -> Rows:
         "steps_lost": "repeated step",
         "damaged_frames": "damaged frame",
     }
-    parts = [_count(summary[key], noun) for key, noun in nouns.items() if summary.get(key)]
+    parts = [counted(summary[key], noun) for key, noun in nouns.items() if summary.get(key)]
     if redrawn := summary.get("steps_redrawn"):
-        parts.append(f"{_count(redrawn, 'step')} repeated on new batches")
+        parts.append(f"{counted(redrawn, 'step')} repeated on new batches")
     if summary["suspects"]:
         parts.append(f"suspects: {', '.join(summary['suspects'])}")
     if parts:

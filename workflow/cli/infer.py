@@ -11,7 +11,7 @@ from workflow.errors import sanitise_text
 WHAT = "stream a trained model's predictions and anomaly scores"
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
 stream or a recording; if radiation is a separate series, list it second. When a live stream is too
-fast, residual blocks are skipped first, and then iterations are dropped. A run folder or checkpoint
+fast, residual blocks are skipped first, and then outputs are dropped. A run folder or checkpoint
 imports the plug-ins that it names without --trust, so use only those that you trust.
 
 examples:
@@ -21,8 +21,8 @@ examples:
 COUNTS = {
     "--actors": "Ray actors that share the boxes (default: 0, compute in this process)",
     "--threads": "PyTorch threads per actor (default: 1)",
-    "--draws": "clouds that an inversion draws per box (default: 1)",
-    "--queue": "iterations of a live source that may wait (default: 8)",
+    "--draws": "clouds that an inversion draws per frame (default: 1)",
+    "--queue": "outputs of a live source that may wait (default: 8)",
     "--skip-every": "under back-pressure, skip every N-th residual block (default: 2; 0: none)",
     "--readers": "readers that an output stream waits for at the start (default: 1)",
 }

@@ -19,11 +19,11 @@ def inventory_lines(source: Inventory) -> Iterator[str]:
     unfinished = "" if recording.finished else "; unfinished"
     yield f"source      {source.path} ({source.engine})"
     yield f"code        {code or 'unknown'}"
-    yield f"iterations  {len(recording.iterations)} ({_span(recording.iterations)}){unfinished}"
+    yield f"outputs     {len(recording.iterations)} ({_span(recording.iterations)}){unfinished}"
     seen = len(source.times_s)
-    part = f" in the first {seen} iterations" if seen < len(recording.iterations) else ""
+    part = f" in the first {seen} outputs" if seen < len(recording.iterations) else ""
     yield f"time        {_span(source.times_s, '.4g')} s{part}"
-    yield f"boxes       {_span(source.boxes)} per iteration"
+    yield f"boxes       {_span(source.boxes)} per output"
     for why in source.unreadable:
         yield f"unreadable  {why}"
     for name, species in source.species.items():

@@ -119,7 +119,7 @@ def replay(
         with exit_on_signal():  # both calls block until readers drain the queue
             writer.break_off() if ended is StreamState.PRODUCER_LOST else writer.close()
     reader.close()
-    screen.print(f"{ENDINGS[ended]} after {count} iterations")
+    screen.print(f"{ENDINGS[ended]} after {count} outputs")
     return ended
 
 

@@ -13,7 +13,7 @@ source:
     period: 20             # every so many steps
     momentum_prev: true    # also write the previous step's momenta, to learn their change
 
-transforms:                # turn each box into a training sample
+transforms:                # turn each frame (one box of one output) into a training sample
   chain:
     - {use: "transforms.subsample:Subsample", particles: 256}
     - {use: "transforms.phase_space:PhaseSpace"}

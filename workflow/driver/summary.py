@@ -200,9 +200,10 @@ def _steps_owed(run: DataContext, balance: Balance) -> int:
 def _why_untrained(run: DataContext, balance: Balance) -> str:
     pacing = run.feed.pacing
     if not balance.produced:
-        return "the source delivered no boxes."
+        return "the source delivered no data."
     missing = Counter({r: n for r, n in balance.reasons.items() if not r.startswith("untrained")})
-    text = f"{pacing.samples} of {balance.produced} boxes became training samples"
+    noun = "outputs" if balance.produced <= run.ingest.iterations else "frames"
+    text = f"{pacing.samples} of {balance.produced} {noun} became training samples"
     text += "".join(f"; {boxes} were {reason}" for reason, boxes in missing.most_common(2))
     if not pacing.samples:
         return f"{text}."

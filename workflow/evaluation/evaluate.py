@@ -65,7 +65,7 @@ def make_samples(
         frames = _also_to(each_frame(series.iterations), others, found[1:])
         for sample in pipeline.samples(frames, series.report.records):
             found[0].append(sample)
-            screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} boxes")
+            screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} samples")
     return found
 
 
@@ -143,7 +143,7 @@ def evaluate(
     on = ", ".join(map(str, data)) or "its validation samples"
     screen.print(f"{trained.checkpoint}: training step {surrogate.about.get('step')}, on {on}")
     if not data and (losses := validation_losses(trained, surrogate)) is not None:
-        screen.print(f"held-out loss {losses.mean()['total']:.4g} on {losses.count} samples")
+        screen.print(f"validation loss {losses.mean()['total']:.4g} on {losses.count} samples")
     if fields:
         evaluate_fields(
             trained,
@@ -190,7 +190,9 @@ def evaluate(
             replayed=() if training else trained.replay_samples(),
             mirrored=not data and trained.may_reverse_flow,
         )
-        evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
+        evaluation.go(
+            lambda done: screen.turn(lambda: f"{done} of {len(samples)} samples evaluated")
+        )
     screen.print(evaluation.text(brief=True))
     folder.mkdir(parents=True)
     evaluation.write(folder)

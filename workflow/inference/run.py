@@ -97,9 +97,9 @@ class Summary:
         """Return the report for the console."""
         c = self.counts
         lines = [
-            f"{c['iterations']} iterations written, with results for {c['boxes']} boxes",
-            f"back-pressure: blocks skipped in {c['skipping']} iterations, "
-            f"{c['dropped']} iterations dropped",
+            f"{c['iterations']} outputs written, with results for {c['boxes']} frames",
+            f"back-pressure: blocks skipped in {c['skipping']} outputs, "
+            f"{c['dropped']} outputs dropped",
             *(
                 f"{n} {'box' if n == 1 else 'boxes'} not scored: {reason}"
                 for reason, n in self.reasons.most_common(3)
@@ -112,7 +112,7 @@ class Summary:
                 f"{c['state_bytes']:,} by keeping earlier frames in the actors"
             )
         if c["missed"]:
-            lines.append(f"{c['missed']} iterations were unreadable or discarded by the producer")
+            lines.append(f"{c['missed']} outputs were unreadable or discarded by the producer")
         if c["updates"]:
             lines.append(f"weights updated {c['updates']} times")
         if self.worst:

@@ -63,7 +63,7 @@ class NodeProbe:
     def read(self, contact: Contact, host: str) -> str:
         with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
             self_test.read_stream(Contact(path=f"{folder}/doctor.sst", text=contact.text))
-        return f"received {self_test.STEPS} iterations from {host}"
+        return f"received {self_test.STEPS} outputs from {host}"
 
     def close(self) -> None:
         if self._writer is not None:

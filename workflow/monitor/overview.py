@@ -88,7 +88,7 @@ class RunOverview:
 
     def _held_out_loss(self, event: Event) -> None:
         step = step_of(event)
-        self._add(event, "held out", step, number(event.get("value")))
+        self._add(event, "validation", step, number(event.get("value")))
         now = {key: number(event.get(key)) for key in CHANGES}
         changed = [key for key, before in self._validated.items() if now[key] != before]
         if changed and step is not None and len(self.changes) < MAX_CHANGES:

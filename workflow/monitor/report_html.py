@@ -19,18 +19,18 @@ from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.problems import list_problems
 from workflow.monitor.run_data import EventTable, RunData
-from workflow.monitor.run_stats import sanitise
+from workflow.monitor.run_stats import as_int, sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
+from workflow.monitor.wording import OUTCOMES, counted, is_only_input, outcome_counts
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import number
-from workflow.state.ledger import BoxOutcome
 from workflow.utils.credentials import hide_in_yaml
 
 LISTED_CHANGES = 20
 MOST_CONFIG = 200_000  # characters
 TITLES = {
-    "density": "Density", "field": "B_z", "truth": "Phase space, held-out particles",
+    "density": "Density", "field": "B_z", "truth": "Phase space, validation particles",
     "model": "Phase space, the model's particles",
     "vortex_truth": "Vortex score", "vortex_model": "The model's vortex score",
 }  # fmt: skip
@@ -73,8 +73,8 @@ def render_report(run: RunData) -> str:
         "Warnings and faults": _table(problems) if problems else "<p>None were recorded.</p>",
         "Overview": _table(view.rows()),
         "Curves": "".join(_curves(overview)) or "<p>Nothing was measured yet.</p>",
-        "Physics": "".join(_physics(overview)) or "<p>No iteration was previewed.</p>",
-        "Ledger": render_ledger(run.summary),
+        "Physics": "".join(_physics(overview)) or "<p>No output was previewed.</p>",
+        "Ledger": render_ledger(run.summary, view.tally.noun),
         "Forgetting": render_matrix(view.tally.forgetting.as_dict()),
         "Events": f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in overview.notes())}</ul>",
         "Config": f"<pre>{escape(_text_of(run.folder / 'config.yaml'))}</pre>",
@@ -97,14 +97,14 @@ def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
     lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
     sentences = [
         f"This run {STATES[run.state]}.",
-        f"In {lasted:.0f} s it received {tally.seen:,} simulation boxes, created {tally.samples:,} "
+        f"In {lasted:.0f} s it received {tally.seen:,} {tally.noun}s, created {tally.samples:,} "
         f"samples, and took {tally.steps:,} training steps.",
     ]
     first, last = (number(run.summary.get(f"loss_{end}")) for end in ("first", "last"))
     if first is None or last is None:  # no summary: use the journal
         first, last = tally.held_out.first, tally.held_out.last
     if first is not None and last is not None:
-        sentences.append(f"Its held-out loss went from {first:.4g} to {last:.4g}.")
+        sentences.append(f"Its validation loss went from {first:.4g} to {last:.4g}.")
     if message := describe_divergence(run.summary):
         sentences.append(f"It {sanitise(message)}.")
     if tally.restarts:
@@ -136,7 +136,7 @@ def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
 def _curves(overview: RunOverview) -> Iterator[str]:
     losses = sorted(_lines(overview, "learner/loss"), key=lambda line: line.name)
     yield _titled(
-        "Loss of each learner, and on held-out data",
+        "Loss of each learner, and on validation data",
         [*losses, *_lines(overview, "learner/heldout_loss")],
         x="training step",
         y="loss",
@@ -145,15 +145,15 @@ def _curves(overview: RunOverview) -> Iterator[str]:
     if overview.changes:
         steps = ", ".join(f"{step:.0f}" for step, _ in overview.changes[-LISTED_CHANGES:])
         yield (
-            "<p>Compare the held-out loss only between changes of its samples or units. The last "
+            "<p>Compare the validation loss only between changes of its samples or units. The last "
             f"were at steps {steps}.</p>"
         )
     windows = _lines(overview, "forgetting/loss")
     yield _titled(
-        "Loss on each held-out window of simulation time", windows, x="training step", y="loss"
+        "Loss on each validation window of simulation time", windows, x="training step", y="loss"
     )
     came = _lines(overview, "stream/iteration")
-    yield _titled("Latest iteration received", came, x="time since the start [s]", y="iteration")
+    yield _titled("Latest output received", came, x="time since the start [s]", y="iteration")
 
 
 def _physics(overview: RunOverview) -> Iterator[str]:
@@ -180,8 +180,8 @@ def _picture(title: str, event: Mapping[str, Any]) -> str:
     )
 
 
-def render_ledger(summary: Mapping[str, Any]) -> str:
-    """Render the outcomes of all boxes from the summary."""
+def render_ledger(summary: Mapping[str, Any], noun: str = "frame") -> str:
+    """Render the outcomes of all frames from the summary."""
     ledger = summary.get("ledger")
     if not isinstance(ledger, dict):
         return "<p>The ledger is closed when a run ends; this one has not written its summary.</p>"
@@ -192,17 +192,17 @@ def render_ledger(summary: Mapping[str, Any]) -> str:
         else "The ledger does NOT balance"
     )
     rows = []
-    for fate in BoxOutcome:
-        boxes = number(ledger.get(fate.value)) or 0.0
-        width = 20 * min(1.0, boxes / produced) if produced else 0.0
+    for outcome, count in outcome_counts(ledger).items():
+        width = 20 * min(1.0, count / produced) if produced else 0.0
         bar = f'<span class="bar" style="width:{width:.2f}rem"></span>'
-        name = fate.value.replace("_", " ")
-        rows.append(f'<tr><th>{name}</th><td class="n">{boxes:,.0f}</td><td>{bar}</td></tr>')
+        name = OUTCOMES[outcome]
+        rows.append(f'<tr><th>{name}</th><td class="n">{count:,}</td><td>{bar}</td></tr>')
     reasons = ledger.get("reasons")
     why = reasons.items() if isinstance(reasons, dict) else ()
+    listed = [(counted(as_int(n) or 0, noun), text) for text, n in why if not is_only_input(text)]
     return (
-        f"<p>{closed}: {produced:,.0f} boxes were produced, with these outcomes.</p>"
-        f"<table>{''.join(rows)}</table>{_table((f'{sanitise(n)} boxes', text) for text, n in why)}"
+        f"<p>{closed}: {produced:,.0f} {noun}s were produced, with these outcomes.</p>"
+        f"<table>{''.join(rows)}</table>{_table(listed)}"
     )
 
 
@@ -210,7 +210,7 @@ def render_matrix(matrix: Mapping[str, Any]) -> str:
     """Render the forgetting matrix: steps as rows, windows as columns, shaded by loss."""
     windows, rows = matrix["windows"], matrix["losses"]
     if len(windows) < 2:
-        return "<p>Not measured: this requires two held-out windows of simulation time.</p>"
+        return "<p>Not measured: this requires two validation windows of simulation time.</p>"
     known = [loss for row in rows for loss in row if loss is not None and math.isfinite(loss)]
     low, high = min(known, default=0.0), max(known, default=1.0)
     lines = []

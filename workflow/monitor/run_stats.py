@@ -14,6 +14,7 @@ from workflow.averaging.schemes import describe_hardware
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
+from workflow.monitor.wording import OUTCOMES, frame_noun, is_only_input
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
@@ -23,7 +24,7 @@ from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
-HELD_OUT_LOSS = "held-out loss"
+HELD_OUT_LOSS = "validation loss"
 WARNING = "log/warning"  # the event
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
@@ -136,6 +137,8 @@ class RunStats:
         self.iteration: int | None = None
         self.produced = self.seen = self.lost = self.samples = 0
         self.dropped: Counter[str] = Counter()  # by stage
+        self.only_inputs: Counter[str] = Counter()  # those among them that are no loss of data
+        self.boxes = 0  # the most in one output
         self.bytes = ByteCounts()
         self.plasma = ""  # description of the growth rate
         self.fill: dict[int, tuple[int, int]] = {}  # shard -> (reservoir, recent)
@@ -187,10 +190,16 @@ class RunStats:
         self._iterations -= alone._iterations
         self.lost -= alone.lost
         self.bytes -= alone.bytes
+        self.only_inputs -= alone.only_inputs
         for who, boxes in alone.dropped.items():
             self.dropped -= Counter({who if who in self.dropped else "others": boxes})
 
     # ------------------------------------------------------------ formatting
+
+    @property
+    def noun(self) -> str:
+        """What the run counts: "output" or, with several boxes, "frame"."""
+        return frame_noun(self.boxes)
 
     def stream_words(self) -> str:
         where = "" if self.iteration is None else f", iteration {self.iteration}"
@@ -201,9 +210,11 @@ class RunStats:
         words = f"{self.seen} seen"
         if self.produced:
             words = f"{self.produced} produced, " + words
-        if self.dropped:
-            by = ", ".join(f"{who} {n}" for who, n in self.dropped.most_common(4))
-            words += f", {sum(self.dropped.values())} dropped (by {by})"
+        if self.only_inputs:
+            words += f", {self.only_inputs.total()} {OUTCOMES['inputs']}"
+        if dropped := self.dropped - self.only_inputs:
+            by = ", ".join(f"{who} {n}" for who, n in dropped.most_common(4))
+            words += f", {dropped.total()} dropped (by {by})"
         return words + f", {max(self.lost, settled_lost)} lost"
 
     def sample_words(self) -> str:
@@ -270,6 +281,7 @@ class RunStats:
         step = step_of(event)
         self.iteration = self.iteration if step is None else step
         self.seen += _count(event)
+        self.boxes = max(self.boxes if self._iterations else 0, _count(event))
         self._iterations += 1
         if self.stream_state in (NOT_OPEN, COMPILING):
             self.stream_state = "running"
@@ -282,6 +294,7 @@ class RunStats:
 
     def _producer_iteration(self, event: Event) -> None:
         """Count produced boxes, except those recomputed after a resume."""
+        self.boxes = self.boxes or _count(event)  # until one arrives, as tiles may replace them
         self._since_producer_start += 1
         if self._since_producer_start > self._made.get(self._epoch, 0):
             self.produced += _count(event)
@@ -319,6 +332,8 @@ class RunStats:
         by = sanitise(event.get("by", "?"), 40)
         who = by if by in self.dropped or len(self.dropped) < 50 else "others"
         self.dropped[who] += _count(event)
+        if is_only_input(event.get("why")):
+            self.only_inputs[who] += _count(event)
 
     def _frame_lost(self, event: Event) -> None:
         self.lost += 1

@@ -55,11 +55,11 @@ class LiveView:
         parts = [
             state.state,
             f"stream {tally.stream_state}",
-            f"frames {tally.seen}" + (f" ({tally.lost} lost)" if tally.lost else ""),
+            f"{tally.noun}s {tally.seen}" + (f" ({tally.lost} lost)" if tally.lost else ""),
             f"samples {tally.samples}",
             f"steps {tally.steps}",
             f"loss {_number(tally.loss.last)}",
-            f"held-out {_number(tally.held_out.last)}",
+            f"validation loss {_number(tally.held_out.last)}",
             f"learners {len(tally.learners)}",
         ]
         if tally.restarts:
@@ -82,12 +82,11 @@ class LiveView:
         state = self.state(time.time())
         at_a_limit = state.state == "stopped" and state.why.startswith(("limits.", "validation."))
         colour = COLOURS["ended" if at_a_limit else state.state]
-        curves = {"loss": self.tally.loss, "held-out loss": self.tally.held_out}
+        curves = {"loss": self.tally.loss, "validation loss": self.tally.held_out}
         for label, text in self.rows():
             if brief and label in DETAILS:
                 continue
-            heading = Text("boxes" if label == "frames" else label)  # as in the final block
-            table.add_row(heading, Text(text, style=colour if label == "state" else ""))
+            table.add_row(Text(label), Text(text, style=colour if label == "state" else ""))
             if label in curves and len(curves[label]) > 1:
                 table.add_row(Text(""), Sparkline(curves[label].values, "cyan"))
         for line in [] if brief else self.tally.warnings.lines():
@@ -112,7 +111,7 @@ class LiveView:
         yield "stream", ("last known: " if state.over else "") + tally.stream_words()
         if tally.ensemble.total:
             yield "ensemble", tally.ensemble.words()
-        yield "frames", tally.frame_words(_summary_int(summary, "frames_lost"))
+        yield f"{tally.noun}s", tally.frame_words(_summary_int(summary, "frames_lost"))
         yield "data", str(tally.bytes)
         if tally.plasma:
             yield "plasma", tally.plasma
@@ -123,7 +122,7 @@ class LiveView:
         yield "loss", _format_curve(tally.loss.first, tally.loss.last)
         untrained = number((summary or {}).get("loss_first"))
         first = tally.held_out.first if untrained is None else untrained
-        yield "held-out loss", _format_curve(first, tally.held_out.last)
+        yield "validation loss", _format_curve(first, tally.held_out.last)
         if tally.baselines:
             yield "baselines", ". ".join(tally.baselines.values())
         yield "forgetting", tally.forgetting_words()
@@ -138,7 +137,7 @@ class LiveView:
         if (step := as_int(best.get("step"))) is not None:
             yield "best checkpoint", f"step {step}, {tally.criterion} {_number(best.get('loss'))}"
         if summary is not None:
-            yield "summary", _format_summary(summary)
+            yield "summary", _format_summary(summary, tally.noun)
         if message := describe_divergence(summary):
             yield "divergence", sanitise(message)
 
@@ -148,13 +147,13 @@ def _summary_int(summary: dict[str, Any] | None, key: str) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _format_summary(summary: dict[str, Any]) -> str:
+def _format_summary(summary: dict[str, Any], noun: str) -> str:
     first, last = summary.get("loss_first"), summary.get("loss_last")
     words = [
-        f"held-out loss {_number(first)} untrained -> {_number(last)}",
+        f"validation loss {_number(first)} untrained -> {_number(last)}",
         f"{sanitise(summary.get('training_steps', '?'))} training steps",
         f"{sanitise(summary.get('samples', '?'))} samples",
-        f"frames {sanitise(summary.get('frames_seen', '?'))} of "
+        f"{noun}s {sanitise(summary.get('frames_seen', '?'))} of "
         f"{sanitise(summary.get('frames_produced', '?'))} seen",
         "ledger closed" if summary.get("ledger_closed") is True else "ledger NOT closed",
     ]

@@ -13,7 +13,7 @@ from workflow.state.journal import Event, number
 
 MAX_CHARTS = 36
 MEANINGS = {
-    "truth": "A sample of the newest held-out window, in physical units.",
+    "truth": "A sample of the newest validation window, in physical units.",
     "prediction": "The model's output for the same sample, on the same scale.",
     "error": "Prediction minus truth. The RMS is taken over the whole grid.",
 }

@@ -7,8 +7,8 @@ from workflow.page.charts import ChartInfo
 ABOUT = (
     ChartInfo(
         name="learning/total", title="Loss", unit="", x="step",
-        meaning="Training loss, averaged over the learners of each step. 'Held out' is the loss "
-        "on validation samples, on their own scale. Ticks on the axis mark where those samples or "
+        meaning="Training loss, averaged over the learners of each step. The validation loss is "
+        "on held-out samples, on their own scale. Ticks on the axis mark where those samples or "
         "the units changed; compare it only between two ticks.",
         nothing="No training step was taken yet.",
     ),
@@ -19,8 +19,8 @@ ABOUT = (
     ),
     ChartInfo(
         name="rollout/error", title="Rollout error", unit="VRMSE", x="horizon",
-        meaning="Error on held-out samples when the model is fed its own output for this many "
-        "steps. Persistence keeps predicting the last true frame.",
+        meaning="Error on validation samples when the model is fed its own output for this many "
+        "steps. Persistence keeps predicting the last true state.",
         nothing="Not measured. Set NextStep's validation_unroll.",
     ),
     ChartInfo(
@@ -44,29 +44,29 @@ ABOUT = (
     ChartInfo(
         name="forgetting/windows", title="Loss by window of simulation time", unit="",
         x="step",
-        meaning="Each curve is the loss on held-out samples from one window of the simulation, "
+        meaning="Each curve is the loss on validation samples from one window of the simulation, "
         "on that window's scale and labelled by iteration. A rising curve indicates forgetting.",
         nothing="Not measured yet. Set the interval with validation.evaluate_every.",
     ),
     ChartInfo(
-        name="stream/rate", title="Speed", unit="iterations/s",
-        meaning="Iterations simulated and received per second, averaged over the last ten.",
-        nothing="Fewer than two iterations have arrived.",
+        name="stream/rate", title="Speed", unit="outputs/s",
+        meaning="Outputs simulated and received per second, averaged over the last ten.",
+        nothing="Fewer than two outputs have arrived.",
     ),
     ChartInfo(
-        name="stream/lag", title="Behind the simulation", unit="iterations", counts=True,
-        meaning="Iterations that the simulation has finished and the run has not received yet.",
+        name="stream/lag", title="Behind the simulation", unit="outputs", counts=True,
+        meaning="Outputs that the simulation has finished and the run has not received yet.",
         nothing="Available only if the run started the simulation.",
     ),
     ChartInfo(
         name="stream/held_up", title="Simulation waiting", unit="% of the time",
         meaning="Fraction of time the simulation waits for slow readers, over the last ten "
-        "iterations.",
+        "outputs.",
         nothing="Available only if the run started the simulation.",
     ),
     ChartInfo(
-        name="stream/queue", title="Queue", unit="iterations", counts=True,
-        meaning="Iterations that wait in memory or on disk to be sent.",
+        name="stream/queue", title="Queue", unit="outputs", counts=True,
+        meaning="Outputs that wait in memory or on disk to be sent.",
         nothing="This stream uses only its engine's internal queue.",
     ),
     ChartInfo(
@@ -90,18 +90,18 @@ ABOUT = (
         name="physics/energy", title="Field energy", unit="J/m\u00b3, logarithmic", x="iteration",
         log=True, meaning="Mean energy density of the electric and of the magnetic field. In an "
         "instability it grows exponentially, a straight line here, until it saturates.",
-        nothing="No iteration has been previewed yet.",
+        nothing="No output has been previewed yet.",
     ),
     ChartInfo(
         name="physics/waves", title="Waves of B_z along x", unit="T, logarithmic", x="iteration",
         log=True, meaning="Amplitude of each Fourier mode, numbered by wavelengths in the domain. "
         "The fitted line shows the dominant mode's growth rate in its linear phase.",
-        nothing="No iteration has been previewed yet.",
+        nothing="No output has been previewed yet.",
     ),
     ChartInfo(
         name="physics/density", title="Density", unit="", x="iteration",
         meaning="Density of the training species relative to its mean, in the latest previewed "
-        "iteration. Zoom a chart with an iteration axis to see an earlier one.",
+        "output. Zoom a chart with an iteration axis to see an earlier one.",
         nothing="No image yet.",
     ),
     ChartInfo(
@@ -112,7 +112,7 @@ ABOUT = (
     ),
     ChartInfo(
         name="physics/truth", title="True phase space", unit="", x="step",
-        meaning="Particle distribution in u_x and u_y in the latest held-out window.",
+        meaning="Particle distribution in u_x and u_y in the latest validation window.",
         nothing="No validation results yet.",
     ),
     ChartInfo(
@@ -179,14 +179,18 @@ ABOUT = (
 MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "state": ("run", "From the run's summary, or its heartbeat and process where it has none."),
     "stream": ("stream", "Running, stalled, ended by the simulation, or the producer was lost."),
-    "frames": ("stream", "A frame is one rank's box of one iteration."),
+    "frames": ("stream", "A frame is the data of one box in one output."),
+    "outputs": ("stream", "What the simulation has written, and how much of it has arrived."),
     "data": ("stream", "Bytes available in the stream, read from it, and kept as samples."),
-    "plasma": ("physics", "Diagnostics of the iterations previewed by a transform actor."),
-    "samples": ("replay", "Training examples made from frames."),
+    "plasma": ("physics", "Diagnostics of the outputs previewed by a transform actor."),
+    "samples": ("replay", "Training examples made from the outputs."),
     "training": ("learners", "An update is skipped when too few gradients arrive in time."),
     "loss": ("learning", "Mean over the learners at the first and latest step."),
-    "held-out loss": ("learning", "The earliest known and the latest validation loss."),
-    "baselines": ("learning", "Held-out metrics beside those of trivial models. Lower is better."),
+    "validation loss": ("learning", "The earliest known and the latest validation loss."),
+    "baselines": (
+        "learning",
+        "Validation metrics beside those of trivial models. Lower is better.",
+    ),
     "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
     "learners": ("learners", "Learners that are currently active."),
@@ -200,7 +204,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "best checkpoint": ("learning", "`billow evaluate` and `billow export` use these weights."),
     "remaining": ("run", "Extrapolated from the speed of the last two minutes."),
     "summary": ("run", "The first loss is measured with the untrained weights."),
-    "divergence": ("run", "The final held-out loss is non-finite, or over 100 times the first."),
+    "divergence": ("run", "The final validation loss is non-finite, or over 100 times the first."),
 }
 
 FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused", "failed"}
@@ -221,10 +225,10 @@ def event_lane(event: str) -> str:
 
 
 def baseline_chart_info(metric: str) -> ChartInfo:
-    """Describe the chart that compares a held-out metric with its baselines."""
+    """Describe the chart that compares a validation metric with its baselines."""
     return ChartInfo(
         name=f"learning/baselines {metric}",
-        title=f"Held-out {metric}",
+        title=f"Validation {metric}",
         unit="lower is better",
         x="step",
         meaning="A useful model is below every baseline. The floor is the value that sampling "

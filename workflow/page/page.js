@@ -162,8 +162,8 @@ function show(news) {
   }
   if (news.diagnosis) showDiagnosis(news.diagnosis, news.over);
   showProblems(news.problems);
-  showLedger(news.ledger, news.over);
-  fill("stream", "Data not used for training", ["outcome", "by", "reason", "count"], news.reasons,
+  showLedger(news.ledger, news.over, news.noun);
+  fill("stream", "Data that gave no sample", ["outcome", "by", "reason", "count"], news.reasons,
     "Nothing has been dropped or lost.");
   fill("reducer", "Rejected votes", ["learner", "reason", "count"], news.faults, "");
   fill("forgetting", "Loss on each window: when it ended, and now", ["window", "then", "now", "change"],
@@ -225,13 +225,13 @@ function showDiagnosis(diagnosis, over) {
     ]), "");
 }
 
-function showLedger(ledger, over) {
-  const shown = JSON.stringify([ledger, over]);
+function showLedger(ledger, over, noun) {
+  const shown = JSON.stringify([ledger, over, noun]);
   if (byId("ledger").dataset.shown === shown) return;
   byId("ledger").dataset.shown = shown;
-  const end = { true: "closed: every box is accounted for", false: "NOT closed: some boxes are not accounted for" };
-  const title = make("h3", `Ledger: ${ledger.made} boxes produced; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open until the run ends")}`);
-  title.title = "The outcome of every box of every iteration. A box is the subdomain of one simulation rank.";
+  const end = { true: "closed: all are accounted for", false: "NOT closed: some are not accounted for" };
+  const title = make("h3", `Ledger: ${ledger.made} ${noun}${ledger.made === 1 ? "" : "s"} produced; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open until the run ends")}`);
+  title.title = `What became of each ${noun} of the simulation.`;
   byId("ledger").replaceChildren(title, ...(ledger.made ? proportions(ledger.parts) : []));
 }
 
@@ -346,13 +346,18 @@ function draw(chart, payload, width) {
   chart.uplot.setLegend({ idx: chart.uplot.cursor.idx });
 }
 
+// Scripts that read the JSON or a CSV file know the validation loss as "held out".
+function labelOf(curve) {
+  return curve.name.replace(/(^|: )held out$/, "$1validation");
+}
+
 function inWords(payload) {
   if (payload.picture) {
     const { what, unit, low, high, at } = payload.picture;
     return `${payload.title}${what && `, ${what}`}, ${payload.x} ${at}, from ${short(low)} to ${short(high)} ${unit}`;
   }
   const curves = payload.lanes ? payload.lanes : payload.curves.filter((curve) => curve.y.length).map((curve) =>
-    `${curve.name} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
+    `${labelOf(curve)} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
   const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at step ${step}`).join("")
     + (payload.changes?.length ? `; ${payload.changes.at(-1)[1]} from step ${payload.changes.at(-1)[0]}` : "");
   return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}${marks}`;
@@ -405,7 +410,7 @@ function options(chart, payload, width, log) {
     const faint = curve.minor && curve.name.endsWith(": training"); // too noisy for dashes
     const stroke = colour(`--c${i % 8}`) + (faint ? FAINT : "");
     const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
-    const line = { label: curve.name, stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
+    const line = { label: labelOf(curve), stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if ("run" in curve) line.width = curve.minor ? 1.25 : 2.5;
     if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
     if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });

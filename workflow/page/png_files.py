@@ -58,7 +58,8 @@ def _curves(axes: Any, data: JsonObject) -> None:
         y = [math.nan if value is None else value for value in curve["y"]]
         if data["x"] == "time":
             x = [datetime.fromtimestamp(t) for t in x]
-        style = {"color": COLOURS[i % len(COLOURS)], "label": curve["name"].lstrip("_")}
+        label = "validation" if curve["name"] == "held out" else curve["name"].lstrip("_")
+        style = {"color": COLOURS[i % len(COLOURS)], "label": label}
         if data.get("bars"):
             wide = wide or (0.8 * abs(x[1] - x[0]) if len(x) > 1 else 1.0)
             axes.bar(x, y, width=wide, **style)

@@ -18,7 +18,7 @@ from workflow.state.divergence import describe_divergence
 from workflow.state.journal import run_file
 from workflow.state.liveness import SUMMARY, LivenessMonitor, read_summary
 
-HEADINGS = ("run", "state", "steps", "best held-out", "at step", "last held-out", "config")
+HEADINGS = ("run", "state", "steps", "best validation", "at step", "last validation", "config")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
 "use strict";
 // The table that compares runs, with its order, filter and choice of columns. Depends on page.js.
 
-const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best held-out loss", "best"], ["At step", "best_step"], ["Last held-out loss", "last"]];
+const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"]];
 const KEY_COLUMNS = 4; // config keys that are shown at first
 const OPERATORS = { "=": (d) => d === 0, "!=": (d) => d !== 0, "<": (d) => d < 0, "<=": (d) => d <= 0, ">": (d) => d > 0, ">=": (d) => d >= 0 };
 const collator = new Intl.Collator("en", { numeric: true });

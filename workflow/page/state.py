@@ -16,6 +16,7 @@ from workflow.monitor.overview import FAULTS, RunOverview
 from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
+from workflow.monitor.wording import OUTCOMES, is_only_input, outcome_counts
 from workflow.page import callbacks, fields, plasma
 from workflow.page.charts import (
     Chart,
@@ -53,15 +54,6 @@ SPECIAL: dict[str, type[Chart]] = {
         ("physics/density", "physics/field", "physics/truth", "physics/model"), ImageChart
     ),
     **dict.fromkeys(("physics/vortex_truth", "physics/vortex_model"), ImageChart),
-}
-ENDS = {  # labels of the box outcomes in the ledger of summary.json
-    "trained": "trained on",
-    "held_out": "held out for validation",
-    "untrained": "made into samples, not trained on",
-    "dropped": "dropped",
-    "lost": "lost",
-    "unread": "unread when the run stopped",
-    "before_join": "before the run joined",
 }
 
 
@@ -170,6 +162,7 @@ class PageState:
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
             "ledger": self._final_ledger(summary) if summary else self._provisional_ledger(),
+            "noun": tally.noun,
             "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
             "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
@@ -197,8 +190,9 @@ class PageState:
         tally = self.overview.tally
         parts = {
             "made into samples": tally.samples,
-            "held out for validation": self._held_out,
-            "dropped": sum(tally.dropped.values()),
+            OUTCOMES["held_out"]: self._held_out,
+            OUTCOMES["inputs"]: tally.only_inputs.total(),
+            "dropped": (tally.dropped - tally.only_inputs).total(),
             "lost": tally.lost,
         }
         made = max(tally.produced, tally.seen, sum(parts.values()))
@@ -209,10 +203,10 @@ class PageState:
     def _final_ledger(summary: dict[str, Any]) -> JsonObject:
         """Return the final ledger from the summary."""
         ledger = summary.get("ledger")
-        counts = {name: as_int(count) or 0 for name, count in numbers(ledger).items()}
-        parts = [(words, counts.get(name, 0)) for name, words in ENDS.items()]
+        ledger = ledger if isinstance(ledger, dict) else {}
+        parts = [(OUTCOMES[name], count) for name, count in outcome_counts(ledger).items()]
         closed = summary.get("ledger_closed") is True
-        return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
+        return {"made": as_int(ledger.get("produced")) or 0, "parts": parts, "closed": closed}
 
     def _ensemble(self) -> JsonObject | None:
         """Return the number of members in each state, and the latest ones that are not done."""
@@ -318,6 +312,8 @@ class PageState:
     def _reason(self, event: Event) -> tuple[tuple[str, str, str], int]:
         """Return the entry of `_reasons` for boxes that were not used, and their number."""
         what = {"frame/dropped": "dropped", "frame/lost": "lost"}.get(event["event"], "missed")
+        if is_only_input(event.get("why")):
+            what = OUTCOMES["inputs"]
         why = sanitise(event.get("why") or "no reason given").partition(":")[0]
         reason = (what, sanitise(event.get("by") or event["source"], 40), why)
         full = len(self._reasons) >= REASONS and reason not in self._reasons

@@ -89,7 +89,7 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
     engine = detect_contact_engine(str(path))
     if engine == "sst" and (path.suffix == ".sst" or Path(f"{path}.sst").exists()):
         raise ConfigError(
-            f"{source} is a live stream, and inspecting it would consume its iterations. Use file "
+            f"{source} is a live stream, and inspecting it would consume its outputs. Use file "
             "output of the same simulation, or save the stream with `billow record`."
         )
     refuse_foreign(path)

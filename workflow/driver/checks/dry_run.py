@@ -243,7 +243,7 @@ def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
             _raise_cause(plan, dropped)
     if "did not produce" in reason or "expected shape" in reason:
         raise ConfigError(f"The dry run failed in the transforms: {reason}.")
-    return f"the first iterations gave no sample ({reason})"
+    return f"the first outputs gave no sample ({reason})"
 
 
 def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:

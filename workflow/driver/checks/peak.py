@@ -120,31 +120,31 @@ def _writer_rows(plan: Plan, size: int | None) -> list[EstimateRow]:
     if stream.engine != "sst":
         return [
             EstimateRow(
-                where="producer", what="1 iteration, while it is written to the file", size=size
+                where="producer", what="1 output, while it is written to the file", size=size
             )
         ]
     pressure = stream.pressure(Path())
     if not pressure.queued_by_us:
         limit = queue_limit(stream.parameters, pressure.queue)
         if limit is None:
-            what = "no bound: unbounded is set, so all unread iterations stay in memory"
+            what = "no bound: unbounded is set, so all unread outputs stay in memory"
             return [EstimateRow(where="producer", what=what, size=None)]
-        what = f"up to {limit + 1} iterations (QueueLimit + 1)"
+        what = f"up to {limit + 1} outputs (QueueLimit + 1)"
         return [EstimateRow(where="producer", what=what, size=_times(limit + 1, size))]
     held = pressure.limit + (2 if pressure.spills else 1)
     from_disk = ", 1 read from disk" if pressure.spills else ""
-    what = f"up to {held} iterations ({pressure.limit} queued, 1 being sent{from_disk})"
+    what = f"up to {held} outputs ({pressure.limit} queued, 1 being sent{from_disk})"
     rows = [
         EstimateRow(where="producer", what=what, size=_times(held, size)),
         EstimateRow(
             where="writer process",
-            what=f"up to {WRITER_ITERATIONS} iterations (QueueLimit 1, + 1)",
+            what=f"up to {WRITER_ITERATIONS} outputs (QueueLimit 1, + 1)",
             size=_times(WRITER_ITERATIONS, size),
         ),
     ]
     if pressure.spills:
         drained = _times(IN_AN_ARCHIVE - 1, size) or 0
-        what = f"at most: spill_mb, and {IN_AN_ARCHIVE - 1} iterations that were already sent"
+        what = f"at most: spill_mb, and {IN_AN_ARCHIVE - 1} outputs that were already sent"
         rows.append(
             EstimateRow(where="spool on disk", what=what, size=pressure.spill_bytes + drained)
         )
@@ -155,17 +155,17 @@ def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
     secondary = config.source.secondary_streams
     buffered = max((stream.window + 1 for stream in secondary.values()), default=0)
     held = READER_ITERATIONS + buffered
-    what = f"at most {held} iterations, if it is assigned every box"
+    what = f"at most {held} outputs, if it is assigned every box"
     if buffered:
         what += f" ({buffered} buffered for the stream join: window + 1)"
     count = config.transforms.count
     rows = [EstimateRow(where="transform", count=count, what=what, size=_times(held, size))]
     if config.source.record:
-        what = f"at most {READER_ITERATIONS} iterations; its archive has all of them, compressed"
+        what = f"at most {READER_ITERATIONS} outputs; its archive has all of them, compressed"
         rows.append(EstimateRow(where="recorder", what=what, size=_times(READER_ITERATIONS, size)))
     for name, stream in secondary.items():
         held = READER_ITERATIONS + stream.window
-        what = f"at most {held} of its iterations (window + {READER_ITERATIONS})"
+        what = f"at most {held} of its outputs (window + {READER_ITERATIONS})"
         rows.append(EstimateRow(where=f"secondary stream {name}", what=what, size=None))
     return rows
 
@@ -201,7 +201,7 @@ def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
         ),
         EstimateRow(
             where="samples in flight",
-            what=f"of {prefetched} iterations (transforms.prefetch)",
+            what=f"of {prefetched} outputs (transforms.prefetch)",
             size=_times(prefetched * sample, plan.boxes),
         ),
     ]

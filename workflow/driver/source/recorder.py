@@ -154,11 +154,11 @@ def _format_summary(recorder: Recorder, began: float) -> str:
     """Describe what has been recorded so far."""
     stats = recorder.stats()
     if not stats["iterations"]:
-        return "no iterations received, no archive created"
+        return "no outputs received, no archive created"
     size = stats["bytes"] / MIB
     took_s = time.monotonic() - began
     parts = [
-        f"{stats['iterations']:.0f} iterations, {recorder.first} to {stats['last_iteration']:.0f}",
+        f"{stats['iterations']:.0f} outputs, {recorder.first} to {stats['last_iteration']:.0f}",
         f"{size:.1f} MiB, {stats['bytes_on_disk'] / MIB:.1f} on disk, {size / took_s:.1f} MiB/s",
         *(f"{stats[name]:.0f} {what}" for name, what in MISSING.items() if stats[name]),
     ]

@@ -239,7 +239,7 @@ class SourceSupervisor:
         self._warned_of_stalls.add(missing)
         if begun:
             event = "stream/no_partner"
-            why = f"no new iterations, and {missing}"
+            why = f"no new outputs, and {missing}"
         else:
             event = "stream/no_first_iteration"
             why = self._no_first_iteration()
@@ -249,7 +249,7 @@ class SourceSupervisor:
     def _no_first_iteration(self) -> str:
         waited_s = self._ingest.status.stalled_s() + self._config.source.stream.idle_timeout_s
         status = self.source.sign_of_life()
-        problem = f"no first iteration after {waited_s:.0f} s; producer status: {status}"
+        problem = f"no first output after {waited_s:.0f} s; producer status: {status}"
         source = self._config.source
         if self.source.live and source.contact is not None:
             count = len(self._ingest.readers) + source.record
@@ -273,7 +273,7 @@ class SourceSupervisor:
             ingest.give_up()
         elif not ingest.iterations and time.monotonic() - self._lost_at > EXIT_S:
             ingest.give_up()
-            raise StreamBroken(f"the producer ended before its first iteration: {why}")
+            raise StreamBroken(f"the producer ended before its first output: {why}")
 
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""

@@ -164,7 +164,7 @@ class QueuedWriter(WriterContext):
         left = CHECK_S if limit is None else began + limit - time.monotonic()
         if left <= 0:
             self._taken_at_stall = self._backlog.taken
-            log.warning("readers stalled for more than %g s: dropping new iterations", limit)
+            log.warning("readers stalled for more than %g s: dropping new outputs", limit)
             return False
         self._condition.wait(min(left, CHECK_S))
         return True
@@ -288,8 +288,8 @@ class QueuedWriter(WriterContext):
         self.abandon(
             StreamTimeout(
                 f"readers stalled for more than {limit:g} s (max_end_stall_s) at the end of the "
-                f"stream, with {left} iterations waiting. These are lost, as are any unread "
-                "iterations in the engine."
+                f"stream, with {left} outputs waiting. These are lost, as are any unread "
+                "outputs in the engine."
             )
         )
 
