@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -36,6 +35,7 @@ from workflow.model_abilities import Encodes, ModelAttributes, Reconstructs, sup
 from workflow.protocols import Normaliser
 from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample, SpectrumAxis
+from workflow.utils.csv_cells import write_table
 
 WINDOWS = 5  # number of simulation-time windows
 ALL = "all"
@@ -231,9 +231,7 @@ def markdown(rows: Sequence[Row], columns: Mapping[str, tuple[str, str]] = COLUM
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
     with path.open("w", newline="") as file:
-        writer = csv.DictWriter(file, list(dict.fromkeys(name for row in rows for name in row)))
-        writer.writeheader()
-        writer.writerows(rows)
+        write_table(file, list(dict.fromkeys(name for row in rows for name in row)), rows)
 
 
 # ---------------------------------------------------------------- checkpoint evaluation

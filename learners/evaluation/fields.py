@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -29,6 +28,7 @@ from workflow.field_scores import (
 )
 from workflow.field_scores import vrmse as vrmse
 from workflow.types import Array
+from workflow.utils.csv_cells import write_table
 from workflow.windows.rollout import Rollout, masked_like
 from workflow.windows.steps import INPUT
 
@@ -268,9 +268,8 @@ class FieldEvaluation:
         valid = json.loads(json.dumps(results), parse_constant=lambda _: None)
         (folder / "vrmse.json").write_text(json.dumps(valid, indent=1))
         with (folder / "vrmse.csv").open("w", newline="") as file:
-            table = csv.DictWriter(file, ["steps", *results["one_step"]])
-            table.writeheader()
-            table.writerows({"steps": n, **means} for n, means in results["steps"].items())
+            rows = ({"steps": n, **means} for n, means in results["steps"].items())
+            write_table(file, ["steps", *results["one_step"]], rows)
 
     def draw(self, folder: Path, results: Mapping[str, Any]) -> None:
         """Save vrmse.png: the error by step, and the first channel of the last sample."""

@@ -33,6 +33,7 @@ from workflow.protocols import Producer, StreamWriter
 from workflow.streams.generator import build_producer, is_generator
 from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Frame, Hosting
+from workflow.utils.csv_cells import escape_cell
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
 
@@ -225,7 +226,7 @@ def _table(path: Path) -> Iterator[Any]:
             nonlocal writer
             if writer is None:
                 writer = csv.DictWriter(file, list(row), extrasaction="ignore", restval="")
-                writer.writeheader()
+                writer.writerow({name: escape_cell(name) for name in row})
             writer.writerow({k: v if isinstance(v, int) else f"{v:.9g}" for k, v in row.items()})
             file.flush()
 

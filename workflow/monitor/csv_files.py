@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.monitor.run_data import RunData
-
-FORMULA = ("=", "+", "-", "@", "\t", "\r")  # spreadsheets evaluate text with these prefixes
+from workflow.utils.csv_cells import escape_cell
 
 
 def write_csv(run: RunData, folder: Path) -> list[Path]:
@@ -33,6 +32,4 @@ def write_csv(run: RunData, folder: Path) -> list[Path]:
 
 def format_cell(value: Any) -> Any:
     """Format a CSV cell, escaping text that a spreadsheet would evaluate as a formula."""
-    if isinstance(value, str):
-        return f"'{value}" if value.startswith(FORMULA) else value
-    return json.dumps(value) if isinstance(value, list | dict) else value
+    return json.dumps(value) if isinstance(value, list | dict) else escape_cell(value)
