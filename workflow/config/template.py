@@ -16,7 +16,7 @@ source:
 transforms:                # turn each frame (one box of one output) into a training sample
   chain:
     - {use: "transforms.subsample:Subsample", particles: 256}
-    - {use: "transforms.phase_space:PhaseSpace"}
+    - {use: "transforms.phase_space:PhaseSpace"}   # makes `particles`; column 0 is the momentum u_x
   normaliser:              # one scale for the momenta, and one for their change
     use: transforms.normalise:RunningNormaliser
     groups: {particles: [[0, 1, 2], [3, 4, 5]]}
@@ -25,5 +25,7 @@ replay: {batch_size: 8}    # samples per learner and step
 
 learners:
   model: {use: "learners.mixture:CloudMixture"}
-  optimizer: {use: "learners.optimizers:Adam", lr: 0.005}
+  optimizer: {use: "learners.optimizers:Adam", lr: 0.002}
+
+validation: {evaluate_every: 10}   # steps; this small model learns most in its first 50
 """
