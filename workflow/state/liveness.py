@@ -133,6 +133,9 @@ class LivenessMonitor:
         why = f"no heartbeat for {now - sign.t:.0f} s"
         if sign.pid is None:
             return RunStatus(state="lost", why=why)
+        if _is_inline(self._folder):  # its loop stands still while the user's code runs
+            why = f"a call of the simulation or of training has lasted {now - sign.t:.0f} s"
+            return RunStatus(state="waiting", why=f"{why} in process {sign.pid}", over=False)
         return RunStatus(state="lost", why=f"{why}, but process {sign.pid} is alive", over=False)
 
     def _elsewhere(self, sign: HeartbeatRecord, now: float) -> RunStatus:
@@ -201,6 +204,14 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
         log.warning("%s: cannot be read: %s", Path(folder) / SUMMARY, e)
         return None
     return summary if isinstance(summary, dict) else None
+
+
+def _is_inline(folder: Path) -> bool:
+    try:
+        manifest = json.loads((folder / "manifest.json").read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return False
+    return isinstance(manifest, dict) and manifest.get("inline") is True
 
 
 def _modified_at(folder: Path) -> float:
