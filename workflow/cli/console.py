@@ -15,6 +15,7 @@ from rich.live import Live
 
 from workflow.cli.log_lines import handlers_redirected
 from workflow.monitor.overview_reader import OverviewReader
+from workflow.monitor.run_stats import LOADING
 from workflow.state.journal import Event
 from workflow.state.journal_reader import journal_sizes
 from workflow.state.ledger import format_bytes
@@ -43,7 +44,9 @@ class RunDisplay:
         self._console.print(f"run folder: {folder}")
 
     def __enter__(self) -> RunDisplay:
-        if not self._plain:
+        if self._plain:
+            print(f"waiting for {LOADING}", flush=True)
+        else:
             stdout, stderr = sys.stdout, sys.stderr
             self._live = Live(
                 self._view.render(brief=True),

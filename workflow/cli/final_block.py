@@ -15,6 +15,7 @@ from rich.text import Text
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.next_commands import next_commands
 from workflow.errors import CheckpointError, DataError
+from workflow.monitor.lost_processes import LOSS_WARNING
 from workflow.monitor.run_stats import as_int, one_line, sanitise
 from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
@@ -44,14 +45,16 @@ SAMPLED_OUTPUTS = 64  # the newest ones, which show whether a run has several bo
 
 def print_summary(summary: Summary, folder: Path) -> None:
     """Print what happened in a run, what it learned and lost, and the commands to go on with."""
+    warnings = _warning_lines(summary, folder)
+    losses = [line for line in warnings if LOSS_WARNING.match(line) and summary.get("restarts")]
     rows = [
         ("status", _status(summary)),
         *_training(summary),
         *_validation(summary),
         *_data(summary, _frame_noun(folder)),
         *_ensemble(summary),
-        *_faults(summary),
-        *_warnings(summary, folder),
+        *_faults(summary, losses),
+        *_warnings([line for line in warnings if line not in losses], folder),
         ("weights", _weights(summary, folder)),
         *next_commands(summary, folder),
     ]
@@ -98,7 +101,7 @@ def _validation(summary: Summary) -> Rows:
     if first is None or last is None:
         text = "not measured"
     else:  # summary.json stores NaN and infinity as text
-        text = f"validation loss {float(last):.4g} (untrained: {float(first):.4g})"
+        text = f"loss {float(last):.4g} (untrained: {float(first):.4g})"
         text += _validation_notes(summary.get("validation") or {})
     if summary["training_steps"]:
         yield "validation", text
@@ -186,7 +189,7 @@ def _ensemble(summary: Summary) -> Rows:
     yield "ensemble", text
 
 
-def _faults(summary: Summary) -> Rows:
+def _faults(summary: Summary, losses: list[str]) -> Rows:
     nouns = {
         "restarts": "restart",
         "updates_skipped": "skipped update",
@@ -199,13 +202,19 @@ def _faults(summary: Summary) -> Rows:
     if summary["suspects"]:
         parts.append(f"suspects: {', '.join(summary['suspects'])}")
     if parts:
-        yield "faults", ", ".join(parts)
+        text = ", ".join(parts)
+        if summary.get("restarts") and summary["status"] != "failed":
+            text += "; the run recovered"
+        yield "faults", "\n".join([text, *losses[:MOST_LISTED]])
 
 
-def _warnings(summary: Summary, folder: Path) -> Rows:
+def _warning_lines(summary: Summary, folder: Path) -> list[str]:
     reason = " ".join(summary["reason"].split())
     found = read_warnings(folder).kinds.values()  # loggers can warn after the summary is written
-    lines = [one_line(warning.words()) for warning in found if not _repeats(warning.text, reason)]
+    return [one_line(warning.words()) for warning in found if not _repeats(warning.text, reason)]
+
+
+def _warnings(lines: list[str], folder: Path) -> Rows:
     if len(lines) > MOST_LISTED + 1:
         command = billow_command("watch", folder, "--once")
         lines[MOST_LISTED:] = [f"and {len(lines) - MOST_LISTED} more: {command}"]

@@ -77,6 +77,12 @@ class BoundedCurve:
         """The stored y values, in the order of their arrival."""
         return tuple(self._y)
 
+    def is_constant(self) -> bool:
+        """Return whether there are values, and all are the same finite number."""
+        if not self._y or self.not_finite or self.first != self.last:
+            return False
+        return bool((np.frombuffer(self._y) == self.last).all())
+
     def sorted_points(self) -> tuple[Array, Array]:
         """Return the stored x and y, each of shape (n,), by ascending x."""
         order = np.argsort(self._x, kind="stable")

@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Callable
 
 from workflow.monitor.curve import BoundedCurve
-from workflow.monitor.run_stats import RunStats, numbers, sanitise, step_of
+from workflow.monitor.lost_processes import LostProcesses, process_name
+from workflow.monitor.run_stats import RunStats, as_int, numbers, sanitise, step_of
 from workflow.state.journal import Event, number
 
 CURVES = 64  # per chart
@@ -21,7 +22,7 @@ PROCESSES = (
     "evaluator",
 )
 FAULTS = tuple(f"{process}/lost" for process in PROCESSES)
-MARKS = 500  # faults that are marked in the loss chart
+JOINS = ("producer/start", *(f"{process}/join" for process in PROCESSES))
 NOTES = 200  # kept from the start of a run, and as many from its end
 PICTURES = 4  # kinds of image per event name
 CHANGES = {"sample_set": "other validation samples", "units": "other units"}  # by event field
@@ -35,20 +36,37 @@ class RunOverview:
         tally: The counters.
         curves: By event name, then by learner, stream or term.
         pictures: The latest event of each kind of image, by event name and image name.
-        faults: The training step and a description of each process failure.
-        changes: The same for each point from which the validation loss means something else.
+        lost: The processes that failed.
+        validation_sizes: The samples of the first and of the latest validation.
+        changes: Each step from which the validation loss means something else, and why.
     """
 
     def __init__(self) -> None:
         self.tally = RunStats()
         self.curves: dict[str, dict[str, BoundedCurve]] = {}
         self.pictures: dict[str, dict[str, Event]] = {}
-        self.faults: list[tuple[float, str]] = []
+        self.lost = LostProcesses()
+        self.validation_sizes: tuple[int, int] | None = None
         self.changes: list[tuple[float, str]] = []
         self._validated: dict[str, float | None] = {}
         self._first_notes: list[str] = []
         self._last_notes: deque[str] = deque(maxlen=NOTES)
         self._notes = 0
+
+    @property
+    def faults(self) -> list[tuple[float, str]]:
+        """The training step and a label of each process failure."""
+        return [(float(lost.step), f"{lost.name} lost") for lost in self.lost.listed]
+
+    def validation_note(self) -> str:
+        """Say why the points of a validation curve are not all comparable, or return ""."""
+        first, last = self.validation_sizes or (0, 0)
+        if last > first:
+            return f"the validation set grew from {first} to {last} samples"
+        reasons = {reason for _, reason in self.changes}
+        if CHANGES["sample_set"] in reasons:
+            return "the validation set changed during the run"
+        return "the units of the validation loss changed during the run" if reasons else ""
 
     def take(self, event: Event) -> str | None:
         """Process an event, and return a line to display if it is notable."""
@@ -94,6 +112,9 @@ class RunOverview:
         if changed and step is not None and len(self.changes) < MAX_CHANGES:
             self.changes.append((float(step), CHANGES[changed[0]]))
         self._validated = now
+        if samples := as_int(event.get("samples")):
+            first = self.validation_sizes[0] if self.validation_sizes else samples
+            self.validation_sizes = (first, samples)
 
     def _terms(self, event: Event) -> None:
         for term, value in numbers(event.get("terms")).items():
@@ -111,10 +132,16 @@ class RunOverview:
                 del pictures[max(pictures)]
 
     def _fault(self, event: Event) -> None:
-        if len(self.faults) < MARKS:
-            who = event.get("learner") or event.get("node") or event["event"].partition("/")[0]
-            step = step_of(event) or self.tally.steps
-            self.faults.append((float(step), f"{sanitise(who, 40)} lost"))
+        self.lost.lose(event, self.tally.steps)
+
+    def _join(self, event: Event) -> None:
+        self.lost.join(process_name(event), self.tally.steps)
+
+    def _reach(self, event: Event) -> None:
+        self.lost.join("producer", self.tally.steps)
+
+    def _frame_lost(self, event: Event) -> None:
+        self.lost.lose_frame(event.get("by"))
 
 
 _TAKE: dict[str, Callable[[RunOverview, Event], None]] = {
@@ -125,5 +152,8 @@ _TAKE: dict[str, Callable[[RunOverview, Event], None]] = {
     "stream/iteration": RunOverview._iteration,
     "physics/picture": RunOverview._picture,
     "learner/picture": RunOverview._picture,
+    "stream/reach": RunOverview._reach,
+    "frame/lost": RunOverview._frame_lost,
+    **dict.fromkeys(JOINS, RunOverview._join),
     **dict.fromkeys(FAULTS, RunOverview._fault),
 }

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from workflow.diagnosis.report import Incident, stored_diagnosis
+from workflow.errors import DataError
+from workflow.monitor.lost_processes import LOSS_WARNING
 from workflow.monitor.overview import RunOverview
-from workflow.monitor.run_stats import RunStats, as_int, sanitise
+from workflow.monitor.run_stats import EnsembleProgress, as_int, sanitise
+from workflow.monitor.wording import counted
 from workflow.state.divergence import describe_divergence
 from workflow.state.liveness import RunStatus
 from workflow.utils.credentials import hide_in_text
 
 MAX_MEMBERS = 20  # failed ones that are listed
+MAX_INCIDENTS = 20
+SAME_FAULT_S = 5.0  # between a process's loss and the incident that describes it
+MEMBER_WARNING = re.compile(r"Attempt \d+ of member \d+ failed|Members that failed every attempt")
 
 
 class Problem(NamedTuple):
@@ -20,38 +29,112 @@ class Problem(NamedTuple):
 
 
 def list_problems(
-    overview: RunOverview, status: RunStatus, summary: Mapping[str, Any] | None
+    overview: RunOverview,
+    status: RunStatus,
+    summary: Mapping[str, Any] | None,
+    folder: Path | None = None,
 ) -> list[Problem]:
-    """Return what went wrong in a run so far, the most serious first."""
-    faults = [
-        Problem("fault", hide_in_text(text)) for text in _faults(overview, status, summary or {})
+    """Return what went wrong in a run so far, the most serious first.
+
+    A fault also leaves warnings, and an incident in the diagnosis of `folder`. It is listed once.
+    """
+    faults = [*_faults(overview, status, summary or {})]
+    warnings = [
+        warning.words()
+        for warning in overview.tally.warnings.kinds.values()
+        if not _is_about_fault(warning.text, overview)
     ]
-    warnings = overview.tally.warnings.lines()
-    return faults + [Problem("warning", hide_in_text(text)) for text in warnings]
+    if folder is not None:
+        warnings += _other_incidents(overview, status, folder)
+    return [
+        *(Problem("fault", hide_in_text(text)) for text in faults),
+        *(Problem("warning", hide_in_text(text)) for text in warnings),
+    ]
 
 
 def _faults(overview: RunOverview, status: RunStatus, summary: Mapping[str, Any]) -> Iterator[str]:
     tally = overview.tally
+    processes = [*overview.lost.listed]
     if status.state in ("failed", "lost"):
         outcome = "failed" if status.state == "failed" else "was lost"
-        yield f"The run {outcome}: {sanitise(' '.join(status.why.split()), 2000)}"
+        text = f"The run {outcome}: {sanitise(' '.join(status.why.split()), 2000)}"
+        if processes and processes[-1].why and processes[-1].why in text:
+            fatal = processes.pop()
+            text = f"{fatal.name} was lost at step {fatal.step}. Not recovered. {text}"
+        yield text
     if divergence := describe_divergence(summary):
         yield f"Training {sanitise(divergence)}."
     if tally.digests.differ is not None:
         yield f"Weights: {tally.digests.words()}"
-    yield from _failed_members(tally)
-    if lost := max(tally.lost, as_int(summary.get("frames_lost")) or 0):
-        yield f"Boxes of the simulation that were lost: {lost}."
+    yield from _failed_members(tally.ensemble, status)
+    frames = max(tally.lost, as_int(summary.get("frames_lost")) or 0)
+    is_explained = frames == sum(lost.lost_frames for lost in processes)
+    if frames and not is_explained:
+        yield f"The run lost {counted(frames, tally.noun)} of the simulation."
     for learner, why in sorted(tally.suspects.items()):
         yield f"{learner} is suspected: {why}"
-    for step, words in overview.faults:
-        yield f"{words} at step {step:.0f}."
+    for lost in processes:
+        text = f"{lost.name} was lost at step {lost.step}"
+        if lost.lost_frames and is_explained:
+            text += f", and with it {counted(lost.lost_frames, tally.noun)}"
+        yield f"{text}{_cause(lost.why)}. {lost.outcome(tally.steps, status)}"
 
 
-def _failed_members(tally: RunStats) -> Iterator[str]:
-    failed = sorted(item for item in tally.ensemble.unfinished.items() if item[1][0] == "failed")
-    for member, row in failed[:MAX_MEMBERS]:
-        parameters = f" ({row[3]})" if row[3] else ""
-        yield f"Ensemble member {member}{parameters} failed."
-    if len(failed) > MAX_MEMBERS:
-        yield f"In all, {len(failed)} of {tally.ensemble.total} members failed."
+def _cause(why: str) -> str:
+    return f": {why.rstrip('.')}" if why else ""
+
+
+def _failed_members(ensemble: EnsembleProgress, status: RunStatus) -> Iterator[str]:
+    """Describe the members with a failed attempt, beginning with those that were given up."""
+    given_up = {member for member, row in ensemble.unfinished.items() if row[0] == "failed"}
+    members = sorted(ensemble.failures, key=lambda member: (member not in given_up, member))
+    for member in members[:MAX_MEMBERS]:
+        if member in given_up:
+            outcome = "Not recovered: it has no attempt left."
+        elif member not in ensemble.unfinished:
+            outcome = "Recovered: a later attempt finished."
+        elif status.over:
+            outcome = "Not recovered before the run ended."
+        else:
+            outcome = "Recovering: it gets another attempt."
+        parameters, why = ensemble.failures[member]
+        name = f"{member} ({parameters})" if parameters else member
+        yield f"Ensemble member {name} failed{_cause(why)}. {outcome}"
+    if len(members) > MAX_MEMBERS:
+        yield (
+            f"In all, {len(members)} of {ensemble.total} members failed, {len(given_up)} of them "
+            "in every attempt."
+        )
+
+
+def _is_about_fault(warning: str, overview: RunOverview) -> bool:
+    if match := LOSS_WARNING.match(warning):
+        return any(lost.name == match[1] for lost in overview.lost.listed)
+    return bool(overview.tally.ensemble.failures and MEMBER_WARNING.match(warning))
+
+
+def _other_incidents(overview: RunOverview, status: RunStatus, folder: Path) -> Iterator[str]:
+    """Describe the newest incidents that only the diagnosis has noticed, such as a slow link."""
+    try:
+        diagnosis = stored_diagnosis(folder)
+    except DataError:  # the section of the diagnosis says so
+        return
+    for incident in diagnosis.incidents[-MAX_INCIDENTS:] if diagnosis else ():
+        if _is_listed(incident, overview):
+            continue
+        if incident.ongoing:
+            outcome = "It lasted until the run ended." if status.over else "It continues."
+        else:
+            outcome = f"It was over after {incident.end - incident.start:.0f} s."
+        what = sanitise(f"{incident.type} on {incident.culprit}")
+        yield f"The diagnosis found {what} at step {incident.step}. {outcome}"
+
+
+def _is_listed(incident: Incident, overview: RunOverview) -> bool:
+    if incident.type.startswith("byz") and incident.culprit in overview.tally.suspects:
+        return True
+    return any(
+        lost.name in (incident.culprit, *incident.nodes)
+        and incident.start - SAME_FAULT_S <= lost.t <= incident.end + SAME_FAULT_S
+        for lost in overview.lost.listed
+    )

@@ -68,7 +68,7 @@ def render_report(run: RunData) -> str:
     reader = read_overview(run.folder)
     view, overview = reader.view, reader.overview
     name = sanitise(run.folder.resolve().name)
-    problems = list_problems(overview, view.state(time.time()), run.summary)
+    problems = list_problems(overview, view.state(time.time()), run.summary, run.folder)
     parts = {
         "Warnings and faults": _table(problems) if problems else "<p>None were recorded.</p>",
         "Overview": _table(view.rows()),
@@ -145,8 +145,8 @@ def _curves(overview: RunOverview) -> Iterator[str]:
     if overview.changes:
         steps = ", ".join(f"{step:.0f}" for step, _ in overview.changes[-LISTED_CHANGES:])
         yield (
-            "<p>Compare the validation loss only between changes of its samples or units. The last "
-            f"were at steps {steps}.</p>"
+            f"<p>Note that {overview.validation_note()}. Compare the validation loss only between "
+            f"changes of its samples or units. The last were at steps {steps}.</p>"
         )
     windows = _lines(overview, "forgetting/loss")
     yield _titled(

@@ -14,7 +14,7 @@ from workflow.averaging.schemes import describe_hardware
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
-from workflow.monitor.wording import OUTCOMES, frame_noun, is_only_input
+from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_input
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
@@ -28,6 +28,7 @@ HELD_OUT_LOSS = "validation loss"
 WARNING = "log/warning"  # the event
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
+LOADING = "the source and the model to load"
 NOTED = ("learner", "node", "value", "signal")  # fields included in an event's note
 
 
@@ -66,6 +67,7 @@ class EnsembleProgress:
         self.total = 0
         self.counts = dict.fromkeys(self.STATES, 0)
         self.unfinished: dict[int, list[str]] = {}  # member -> state, attempt, use, parameters
+        self.failures: dict[int, tuple[str, str]] = {}  # member -> parameters, latest reason
         self._states: dict[int, str] = {}
 
     def add(self, event: Event) -> None:
@@ -86,6 +88,9 @@ class EnsembleProgress:
                 "validation" if event.get("held_out") is True else "training",
                 sanitise(", ".join(f"{name}={value:.4g}" for name, value in values.items())),
             ]
+        if state in ("retrying", "failed"):
+            why = sanitise(" ".join(str(event.get("why") or "").split()), MAX_CHARACTERS)
+            self.failures[member] = (self.unfinished[member][-1], why)
 
     def words(self) -> str:
         others = "".join(f", {n} {state}" for state in self.STATES[1:] if (n := self.counts[state]))
@@ -168,6 +173,9 @@ class RunStats:
         self._since_producer_start = 0  # iterations since the producer last started
         self._losses: dict[str, list[Terms]] = {}  # by micro-batch, at step `_loss_step`
         self._loss_step: int | None = None
+        self._starting = True  # until the first step after a start or a resume
+        self._on_ray = False
+        self._has_actors = False
 
     def add(self, event: Event) -> str | None:
         """Process an event, and return a line to display if it is notable."""
@@ -200,6 +208,20 @@ class RunStats:
     def noun(self) -> str:
         """What the run counts: "output" or, with several boxes, "frame"."""
         return frame_noun(self.boxes)
+
+    def awaited(self) -> str:
+        """Return what a starting run is waiting for, or "" once it trains."""
+        if not self._starting:
+            return ""
+        if self.stream_state == COMPILING:
+            return "the simulation to load or compile"
+        if not self._has_actors:
+            return "Ray and its actors to start" if self._on_ray else LOADING
+        if not self._iterations:
+            return "the simulation's first output"
+        if self.steps:
+            return "the first step after the resume"
+        return f"the first training step, with {counted(self.samples, 'sample')} so far"
 
     def stream_words(self) -> str:
         where = "" if self.iteration is None else f", iteration {self.iteration}"
@@ -247,6 +269,9 @@ class RunStats:
 
     def _run_start(self, event: Event) -> None:
         self.learners.clear()  # from before a resume
+        self._starting = True
+        self._on_ray = event.get("inline") is False
+        self._has_actors = False
         self._source_length = as_int(event.get("iterations"))
         self.remaining.start(
             max_steps=as_int(event.get("max_steps")),
@@ -283,6 +308,7 @@ class RunStats:
         self.seen += _count(event)
         self.boxes = max(self.boxes if self._iterations else 0, _count(event))
         self._iterations += 1
+        self._has_actors = True
         if self.stream_state in (NOT_OPEN, COMPILING):
             self.stream_state = "running"
 
@@ -410,6 +436,9 @@ class RunStats:
     def _learner_join(self, event: Event) -> None:
         self.learners.add(_actor_name(event))
 
+    def _transform_join(self, event: Event) -> None:
+        self._has_actors = True
+
     def _learner_left(self, event: Event) -> None:
         self.learners.discard(_actor_name(event))
 
@@ -428,6 +457,7 @@ class RunStats:
 
     def _reduce_update(self, event: Event) -> None:
         step, suspects = step_of(event), event.get("suspects")
+        self._starting = False
         self.steps = self.steps if step is None else max(self.steps, step + 1)
         self._close_loss()
         self._loss_step = None
@@ -441,6 +471,7 @@ class RunStats:
 
     def _reduce_skipped(self, event: Event) -> None:
         self.skipped += 1
+        self._starting = False
 
     def _digest(self, event: Event) -> None:
         step = step_of(event)
@@ -531,6 +562,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "learner/lost": RunStats._learner_lost,
     "learner/wait_s": RunStats._learner_wait,
     "learner/late": RunStats._learner_late,
+    "transform/join": RunStats._transform_join,
     "transform/lost": RunStats._node_lost,
     "shard/lost": RunStats._node_lost,
     "reducer/lost": RunStats._node_lost,

@@ -7,6 +7,7 @@ classes `c0` to `c7` for light and dark themes.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
@@ -144,17 +145,25 @@ def _round_up(step: float) -> float:
     return next(m * power for m in (1.0, 2.0, 5.0, 10.0) if m * power >= step * (1 - 1e-9))
 
 
+def _labelled(ticks: Sequence[float]) -> list[tuple[float, str]]:
+    """Label the ticks of one axis, either all with an exponent or all without."""
+    if all(tick == 0 or 1e-4 <= abs(tick) < 1e6 for tick in ticks):
+        return [(tick, f"{tick:.6g}") for tick in ticks]
+    labels = (re.sub(r"\.?0*e\+?(-?)0?", r"e\1", f"{tick:.5e}") if tick else "0" for tick in ticks)
+    return list(zip(ticks, labels, strict=True))
+
+
 def _axes(across: AxisScale, up: AxisScale, x: str, y: str) -> list[str]:
     bottom, right, middle = HEIGHT - BOTTOM, WIDTH - RIGHT, (TOP + HEIGHT - BOTTOM) // 2
     parts = []
-    for tick in across.ticks():
+    for tick, label in _labelled(across.ticks()):
         at = float(across(np.array(tick)))
         parts.append(f'<path class="grid" d="M{at:.1f} {TOP}V{bottom}"/>')
-        parts.append(f'<text x="{at:.1f}" y="{bottom + 16}" text-anchor="middle">{tick:.6g}</text>')
-    for tick in up.ticks():
+        parts.append(f'<text x="{at:.1f}" y="{bottom + 16}" text-anchor="middle">{label}</text>')
+    for tick, label in _labelled(up.ticks()):
         at = float(up(np.array(tick)))
         parts.append(f'<path class="grid" d="M{LEFT} {at:.1f}H{right}"/>')
-        parts.append(f'<text x="{LEFT - 6}" y="{at + 4:.1f}" text-anchor="end">{tick:.4g}</text>')
+        parts.append(f'<text x="{LEFT - 6}" y="{at + 4:.1f}" text-anchor="end">{label}</text>')
     parts.append(
         f'<text x="{(LEFT + right) // 2}" y="{HEIGHT - 8}" text-anchor="middle">{escape(x)}</text>'
     )

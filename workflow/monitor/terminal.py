@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -46,8 +47,11 @@ class LiveView:
         return [line for line in map(self.feed, events) if line is not None]
 
     def state(self, now: float) -> RunStatus:
-        """Return the run's status at Unix time `now`."""
-        return self._liveness.state(now)
+        """Return the run's status at Unix time `now`, with the reason for any wait at the start."""
+        status = self._liveness.state(now)
+        if status.state == "running" and (awaited := self.tally.awaited()):
+            return replace(status, why=f"waiting for {awaited}")
+        return status
 
     def one_line(self) -> str:
         """Return the run's progress as one plain line."""
@@ -66,6 +70,8 @@ class LiveView:
             parts.append(f"restarts {tally.restarts}")
         if tally.suspects:
             parts.append(f"suspects {', '.join(sorted(tally.suspects))}")
+        if state.state == "waiting" or (state.state == "running" and tally.awaited()):
+            parts.append(one_line(state.why))
         return " | ".join(parts)
 
     def lines(self) -> list[str]:

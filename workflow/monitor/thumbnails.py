@@ -127,7 +127,7 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
 
 
 def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
-    """Return true and modelled (u_x, u_y) histograms on shared axes, in percent per bin.
+    """Return true and modelled (u_x, u_y) histograms in percent per bin, on shared scales.
 
     Args:
         truth: Held-out momenta in m c, of shape (..., k) with k >= 2.
@@ -139,12 +139,15 @@ def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) ->
     ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
     margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)
     (left, bottom), (right, top) = (ends + np.stack([-margin, margin])).tolist()
-    made = []
-    for name, what, cloud in (("truth", window, points[0]), ("model", way, points[1])):
+    shares = []
+    for cloud in points:
         counts, _, _ = np.histogram2d(
             cloud[:, 1], cloud[:, 0], bins=MOMENTUM_BINS, range=[(bottom, top), (left, right)]
         )
-        share = 100.0 * counts / max(1, len(cloud))
-        x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
-        made.append(encode_thumbnail(name, what, "% of particles", share, x=x, y=y))
-    return made
+        shares.append(100.0 * counts / max(1, len(cloud)))
+    x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
+    high = float(np.max(shares)) or 1.0
+    return [
+        encode_with_gaps(name, what, "% of particles", share, x=x, y=y, high=high)
+        for name, what, share in zip(("truth", "model"), (window, way), shares, strict=True)
+    ]

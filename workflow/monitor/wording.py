@@ -48,10 +48,11 @@ def outcome_counts(ledger: Mapping[str, Any]) -> dict[str, int]:
 def explain_metric(metric: str) -> str:
     """Define a metric on which models are compared with baselines; "" if it is unknown."""
     kind, _, subject = metric.partition(" of ")
+    subject = subject.partition(" (")[0]  # without the weights of the cells
     if column := re.fullmatch(r"(.+)\[(\d+)\]", subject):
         subject = f"column {column[2]} of '{column[1]}'"
     definitions = {
-        "W1": f"the Wasserstein distance between the true and the model's values in {subject}",
+        "W1": f"the Wasserstein distance between model and truth in {subject}",
         "CRPS": f"the mean error of the model's draws of {subject}, less half their own spread",
         "VRMSE": "the RMS error divided by the true field's standard deviation",
     }

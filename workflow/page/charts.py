@@ -50,6 +50,7 @@ class ChartInfo:
     x: Literal["time", "step", "iteration", "age", "cell", "horizon"] = "time"
     log: bool = False  # always logarithmic; for losses, see `spans_decades`
     counts: bool = False  # whole numbers, which hold until the next point
+    definition: str = ""  # of a term in the title; always visible, unlike `meaning`
     omitted: bool = False  # `nothing` says why the run cannot provide this chart
 
 
@@ -65,6 +66,7 @@ class Chart:
         self.best: int | None = None  # the step of the best checkpoint, which is marked
         self.interruptions: list[tuple[float, str]] = []  # the x and the label of other marks
         self.changes: Sequence[tuple[float, str]] = ()  # see `RunOverview`
+        self.caption = ""
         self._breaks: deque[float] = deque(maxlen=100)  # x at which a dead run was resumed
 
     def interrupt(self, x: float) -> None:
@@ -109,7 +111,15 @@ class Chart:
             "best": self.best,
             "interruptions": self.interruptions,
             "changes": self.changes,
+            "caption": self.caption,
+            "constant": self._is_constant(),
         }
+
+    def _is_constant(self) -> bool:
+        """Return whether one number per curve says all that the chart would show."""
+        if self.lines or self.left_out or not self.curves:
+            return False
+        return all(curve.is_constant() for curve in self.curves.values())
 
     def _with_gaps(self, x: list[float], y: list[Any]) -> tuple[list[float], list[Any]]:
         for gap in self._breaks:
@@ -213,7 +223,7 @@ class EventChart(Chart):
         data = super().drawn(low, high, width=width, mean=1)
         for lane, curve in enumerate(data["curves"]):
             curve["y"] = [lane] * len(curve["x"])
-        return {**data, "lanes": list(self.curves), "marks": True}
+        return {**data, "lanes": list(self.curves), "marks": True, "constant": False}
 
 
 class HistogramChart(Chart):
@@ -226,12 +236,10 @@ class HistogramChart(Chart):
 class ProfileChart(Chart):
     """The current values of a 1-D field or of a rollout's error, stored in `lines`."""
 
-    caption = ""
-
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         data = super().drawn(low, high, width=width, mean=1)
         curves = [{**curve, "line": False} for curve in data["curves"]]
-        return {**data, "curves": curves, "caption": self.caption}
+        return {**data, "curves": curves}
 
 
 class ImageChart(Chart):

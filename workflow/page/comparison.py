@@ -109,6 +109,8 @@ class RunComparison:
         decades = spans_decades(query["name"], curves)
         captions = {run: chart["caption"] for run, chart in charts.items() if chart.get("caption")}
         caption = "; ".join(f"{self._table.names[run]}: {text}" for run, text in captions.items())
+        if len(charts) > 1 and captions and query["name"].startswith("learning/"):
+            caption = "the validation set or its units changed during training"
         interruptions = sorted(
             (step, f"{self._table.names[run]}: {words}")
             for run, chart in charts.items()
@@ -121,6 +123,7 @@ class RunComparison:
             "curves": curves,
             "decades": decades,
             "caption": caption,
+            "constant": bool(curves) and all(c["constant"] for c in charts.values() if c["curves"]),
             "best": None,
         }
 

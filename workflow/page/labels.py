@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from workflow.monitor.wording import explain_metric
 from workflow.page.charts import ChartInfo
 
 ABOUT = (
@@ -117,8 +118,8 @@ ABOUT = (
     ),
     ChartInfo(
         name="physics/model", title="Model's phase space", unit="", x="step",
-        meaning="The model's particles for the same window, on the same axes. Zoom a chart with a "
-        "training step axis to see earlier results.",
+        meaning="The model's particles for the same window, on the same axes and colour scale. "
+        "Zoom a chart with a training step axis to see earlier results.",
         nothing="No validation results yet.",
     ),
     ChartInfo(
@@ -230,6 +231,7 @@ def baseline_chart_info(metric: str) -> ChartInfo:
         name=f"learning/baselines {metric}",
         title=f"Validation {metric}",
         unit="lower is better",
+        definition=explain_metric(metric),
         x="step",
         meaning="A useful model is below every baseline. The floor is the value that sampling "
         "noise alone would give.",

@@ -5,6 +5,7 @@ const byId = (id) => document.getElementById(id);
 const HEIGHT = 185;
 const LOSS = "learning/total";
 const LOSS_HEIGHT = 320;
+const SECTIONS = { "physics/truth": "phase", "physics/model": "phase" }; // where the name does not say
 const FAINT = "66"; // opacity of the training losses in a comparison, in hexadecimal
 const DASHES = [[7, 4], [2, 3], [9, 3, 2, 3], [14, 4]]; // of the baselines in a comparison
 const FONT = "12px system-ui, sans-serif";
@@ -47,17 +48,21 @@ function widest(texts) {
   return Math.ceil(Math.max(0, ...texts.map((text) => ruler.measureText(text).width)));
 }
 
-function short(value, digits = 4) {
+function needsExponent(value) {
+  return value !== 0 && (Math.abs(value) >= 1e6 || Math.abs(value) < 1e-3);
+}
+
+function short(value, digits = 4, exponent = needsExponent(value)) {
   if (value === null || value === undefined) return "";
   if (typeof value === "string") return value; // "NaN" or "Infinity"
-  const size = Math.abs(value);
-  if (size !== 0 && (size >= 1e6 || size < 1e-3)) return value.toExponential(digits - 2).replace(/\.?0*e\+?/, "e");
+  if (exponent && value !== 0) return value.toExponential(digits - 2).replace(/\.?0*e\+?/, "e");
   return String(Number(value.toPrecision(digits)));
 }
 
-// Format the numbers of an axis, with enough digits to tell them apart.
+// Format the numbers of an axis in one notation, with enough digits to tell them apart.
 function distinct(values, digits = 4) {
-  const texts = values.map((value) => short(value, digits));
+  const exponent = values.some((value) => value !== null && needsExponent(value));
+  const texts = values.map((value) => short(value, digits, exponent));
   return digits < 12 && new Set(texts).size < new Set(values).size ? distinct(values, digits + 1) : texts;
 }
 
@@ -96,7 +101,7 @@ async function turn() {
     if (comparing) {
       showRuns(news);
       for (const chart of drawn.values()) {
-        if (!(chart.name in news.charts)) [chart.figure.hidden, chart.asked] = [true, ""];
+        if (!(chart.name in news.charts)) [chart.figure.hidden, chart.asked, chart.constant] = [true, "", ""];
       }
     } else {
       news = await ask("news", { since });
@@ -210,8 +215,6 @@ function proportions(parts) {
 }
 
 function showDiagnosis(diagnosis, over) {
-  const count = diagnosis.incidents.length;
-  Object.assign(links.get(byId("diagnosis")), count ? { textContent: `Diagnosis (${count})`, className: "warning" } : {});
   const line = document.querySelector("#diagnosis > p");
   if (line.textContent !== diagnosis.headline) line.textContent = diagnosis.headline;
   fill("diagnosis", "Incidents, newest first", ["when", "who", "what", "confidence", "evidence", "what to do"],
@@ -260,14 +263,14 @@ function frame(name, changed) {
   figure.hidden = !changed && name !== LOSS;
   figure.tabIndex = 0;
   const caption = make("figcaption");
-  const parts = { title: make("h3"), note: make("span", "", "note"), meaning: make("p", "", "meaning"), plot: make("div") };
+  const parts = { title: make("h3"), note: make("span", "", "note"), meaning: make("p", "", "meaning"), plot: make("div"), definition: make("p", "", "note") };
   const files = make("span", "", "files");
   caption.append(make("div"), files);
   caption.firstChild.append(parts.title, " ", parts.note);
   parts.meaning.id = `about-${drawn.size}`;
   figure.setAttribute("aria-describedby", parts.meaning.id);
-  figure.append(caption, parts.meaning, parts.plot);
-  document.querySelector(`#${name.split("/")[0]} > .charts`).append(figure);
+  figure.append(caption, parts.meaning, parts.plot, parts.definition);
+  document.querySelector(`#${SECTIONS[name] ?? name.split("/")[0]} > .charts`).append(figure);
   const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "" };
   for (const [kind, write, what] of [["PNG", asPicture, "as displayed"], ["CSV", asTable, "all stored points"]]) {
     const button = make("button", kind);
@@ -309,14 +312,16 @@ function draw(chart, payload, width) {
   chart.x = payload.x;
   if (odd) payload.nothing = "No value so far was a finite number.";
   Object.assign(chart, { best: payload.best, interruptions: payload.interruptions ?? [], changes: payload.changes ?? [], bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
-  chart.figure.hidden = !(points || odd || payload.picture || payload.png || chart.name === LOSS);
+  chart.constant = payload.constant && chart.name !== LOSS ? constantInWords(payload) : "";
+  chart.figure.hidden = Boolean(chart.constant) || !(points || odd || payload.picture || payload.png || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(payload.picture));
   chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
   chart.figure.dataset.points = payload.picture ? payload.picture.pixels[0] * payload.picture.pixels[1] : points;
   chart.figure.dataset.scale = log ? "log" : "linear";
   chart.title.textContent = payload.title;
+  chart.definition.textContent = payload.definition;
   chart.meaning.textContent = payload.meaning;
-  chart.note.textContent = [payload.caption, payload.unit && `[${payload.unit}]`, odd && `${odd} values were not finite`,
+  chart.note.textContent = [payload.unit && `[${payload.unit}]`, payload.caption, odd && `${odd} values were not finite`,
     payload.left_out && `${payload.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
   if (payload.png) {
     return chart.plot.replaceChildren(Object.assign(make("img"), { src: `data:image/png;base64,${payload.png}`, alt: payload.title }));
@@ -327,7 +332,7 @@ function draw(chart, payload, width) {
     chart.note.textContent = (unit && `[${unit}] `) + [what, `${payload.x} ${at}`].filter(Boolean).join(", ");
     return chart.plot.replaceChildren(paint(payload, width));
   }
-  if (!points) {
+  if (!points || chart.constant) {
     chart.uplot?.destroy();
     chart.uplot = null;
     chart.plot.replaceChildren(make("p", payload.nothing, "nothing"));
@@ -349,6 +354,12 @@ function draw(chart, payload, width) {
 // Scripts that read the JSON or a CSV file know the validation loss as "held out".
 function labelOf(curve) {
   return curve.name.replace(/(^|: )held out$/, "$1validation");
+}
+
+function constantInWords({ title, unit, curves, definition }) {
+  const values = curves.map((curve) => `${curve.name === title.toLowerCase() ? "" : `${labelOf(curve)} `}${exact(curve.latest)}`);
+  const constant = curves.some((curve) => curve.x.length > 1) ? " (constant)" : "";
+  return `${title}${unit && ` [${unit}]`}: ${values.join(", ")}${constant}. ${definition}`.trim();
 }
 
 function inWords(payload) {

@@ -5,7 +5,8 @@ const SEQUENTIAL = [[13, 8, 60], [84, 15, 109], [158, 41, 99], [219, 80, 69], [2
 const DIVERGING = [[20, 70, 160], [110, 165, 215], [245, 245, 245], [230, 140, 100], [165, 25, 35]];
 const BLANK = 255; // in an image with gaps, the level of a pixel without a value
 const THIN = 60; // a narrower image is stretched to this many pixels
-const TALL = 250; // image height in pixels, including axes
+const TALL = 340; // greatest height of an image in pixels
+const MARGINS = 44; // pixels above and below it
 
 function tint(stops, share) {
   const at = Math.min(Math.max(share, 0), 1) * (stops.length - 1);
@@ -46,22 +47,23 @@ function bitmap(picture, table) {
 
 function paint(payload, width) {
   const { picture } = payload;
-  const ratio = devicePixelRatio || 1;
-  const canvas = Object.assign(document.createElement("canvas"), { width: width * ratio, height: TALL * ratio });
-  canvas.style.width = `${width}px`;
-  canvas.style.height = `${TALL}px`;
-  const pen = canvas.getContext("2d");
-  pen.scale(ratio, ratio);
   const [across, from, to] = picture.x;
   const [up, bottom, top] = picture.y;
   const [least, most] = limits(picture);
   const [xs, ys, levels] = [[from, to], [bottom, top], [least, most]].map((ends) => distinct(ends));
   const left = widest(ys) + 26;
-  const room = { left, top: 8, wide: width - left - widest(levels) - 34, high: TALL - 8 - 36 };
+  const room = { left, top: 8, wide: width - left - widest(levels) - 34, high: TALL };
   const cells = across.includes("cells");
   const scale = Math.min(room.wide / (to - from), room.high / (top - bottom));
   const wide = cells ? Math.max(THIN, scale * (to - from)) : Math.min(room.wide, 1.4 * room.high);
-  const high = cells ? Math.max(THIN, scale * (top - bottom)) : room.high;
+  const high = cells ? Math.max(THIN, scale * (top - bottom)) : Math.min(room.high, wide);
+  const height = Math.ceil(Math.max(high + MARGINS, widest([up]) + 4));
+  const ratio = devicePixelRatio || 1;
+  const canvas = Object.assign(document.createElement("canvas"), { width: width * ratio, height: height * ratio });
+  canvas.style.width = `${width}px`;
+  canvas.style.height = `${height}px`;
+  const pen = canvas.getContext("2d");
+  pen.scale(ratio, ratio);
   pen.imageSmoothingEnabled = false;
   pen.drawImage(bitmap(picture, colours(picture, picture.low, picture.high)), room.left, room.top, wide, high);
   pen.strokeStyle = colour("--line");
@@ -81,9 +83,9 @@ function paint(payload, width) {
   write(ys[0], room.left - 5, under, "right");
   write(ys[1], room.left - 5, room.top + 10, "right");
   pen.save();
-  pen.translate(14, centre(up, room.top + high / 2, TALL));
+  pen.translate(14, centre(up, room.top + high / 2, height));
   pen.rotate(-Math.PI / 2);
-  write(up, 0, 0, "center", TALL);
+  write(up, 0, 0, "center", height);
   pen.restore();
   const bar = room.left + wide + 14;
   colours(picture, least, most).forEach((rgb, i) => {

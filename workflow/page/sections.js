@@ -2,11 +2,12 @@
 // The navigation bar, the folded sections and the list of problems. Depends on page.js.
 
 const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
+const UNFOLDED = ["fields", "phase"]; // at first: the model beside the truth
 const links = new Map(); // section -> its link in the navigation bar
 
 // The sections that the user has unfolded stay so when the page reloads, as it does on a resume.
 function setUpSections() {
-  const unfolded = history.state ?? [location.hash.slice(1)];
+  const unfolded = history.state ?? [...UNFOLDED, location.hash.slice(1)];
   const remember = () => history.replaceState([...document.querySelectorAll("main > [open]")].map(({ id }) => id), "");
   for (const section of document.querySelectorAll("main > *")) {
     const link = Object.assign(make("a", section.querySelector("h2").textContent), { href: `#${section.id}`, hidden: true });
@@ -19,6 +20,7 @@ function setUpSections() {
     });
     section.open = unfolded.includes(section.id);
     section.addEventListener("toggle", () => { remember(); turn(); });
+    section.querySelector(".charts")?.after(make("p", "", "note constants"));
     links.set(section, link);
   }
   document.querySelector("nav").append(...links.values());
@@ -26,7 +28,10 @@ function setUpSections() {
 
 function hideEmptySections() {
   for (const [section, link] of links) {
-    const filled = section.querySelector("figure:not([hidden]), td, #alerts li, #diagnosis > p:not(:empty)");
+    const constants = [...drawn.values()].filter((chart) => chart.constant && section.contains(chart.figure));
+    const line = section.querySelector(".constants");
+    if (line) setText(line, constants.map((chart) => chart.constant).join("\n"));
+    const filled = constants.length || section.querySelector("figure:not([hidden]), td, #alerts li, #diagnosis > p:not(:empty)");
     link.hidden = section.hidden = inapplicable.includes(section.id) || !(filled || (!comparing && ALWAYS.includes(section.id)));
   }
   setText(byId("omitted"), [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" "));

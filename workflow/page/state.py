@@ -157,7 +157,7 @@ class PageState:
             "why": one_line(state.why),
             "over": state.over,
             "words": words,
-            "problems": list_problems(self.overview, state, summary),
+            "problems": list_problems(self.overview, state, summary, self.folder),
             "alerts": self._alerts(summary),
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
@@ -370,8 +370,11 @@ class PageState:
 
     def _held_out_loss(self, event: Event, t: float) -> None:
         step = step_of(event)
+        note = self.overview.validation_note()
         for term, value in losses(event).items() if step is not None else ():
             self._add_loss(term, "held out", step or 0, value)
+            if chart := self.charts.get(f"learning/{term}"):
+                chart.caption = note
         self.charts["learning/total"].changes = [*self.overview.changes]
 
     def _learning_rate(self, event: Event, t: float) -> None:
@@ -383,7 +386,7 @@ class PageState:
         if step is None or metric not in self.overview.tally.baselines:
             return
         about = baseline_chart_info(metric)
-        self.charts.setdefault(about.name, Chart(about))
+        self.charts.setdefault(about.name, Chart(about)).caption = self.overview.validation_note()
         self._add(about.name, "model", step, number(event.get("value")))
         for name, value in numbers(event.get("baselines")).items():
             self._add(about.name, f"{name} (baseline)", step, value)
