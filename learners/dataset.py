@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dis
 import math
 import os
 import sys
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +16,8 @@ from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data import IterableDataset, default_collate, get_worker_info
+from torch.utils.data._utils.collate import default_collate_fn_map
 
 from learners.data.inputs import VALID
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
@@ -29,6 +31,10 @@ STATE_FORMAT = 1
 POSITION = {"checkpoint": str, "token": str, "position": int}  # the entries that the server reads
 ERRORS = {kind.__name__: kind for kind in (CheckpointError, ConfigError, DataError)}
 LIGHTNING = ("lightning.", "pytorch_lightning.")
+_BATCHED_TWICE = (
+    "billow.dataset yields whole batches, which this DataLoader would stack along a further axis. "
+    "Use DataLoader(dataset, batch_size=None), and set replay.batch_size in the config."
+)
 _READS_AHEAD = (
     "Lightning reads one batch ahead, so a run that resumes from this state skips one. For an "
     "exact resume, use the data module in docs/pytorch.md."
@@ -75,6 +81,18 @@ class TensorBatch(dict[str, torch.Tensor]):
     def __reduce__(self) -> tuple[Any, ...]:
         return _make_batch, (dict(self), self.sample_keys, self.scaling, self.shapes, self.step)
 
+    def __iter__(self) -> Iterator[str]:
+        # `x, y = batch` would bind the names of the arrays, and fail only inside the network.
+        if not torch.compiler.is_compiling():
+            caller = sys._getframe(1)
+            if dis.opname[caller.f_code.co_code[caller.f_lasti]].startswith("UNPACK_"):
+                arrays = ", ".join(f"batch[{name!r}]" for name in self.keys())
+                raise DataError(
+                    "A batch is a dict of tensors, so it cannot be unpacked like a tuple. Write "
+                    f"`for batch in loader`, and use {arrays or 'its arrays by name'}."
+                )
+        return iter(self.keys())
+
     def to(self, *arguments: Any, **options: Any) -> TensorBatch:
         """Return the batch after `Tensor.to`. Only floating-point tensors change their type."""
         moved = {n: t.to(*arguments, **options) for n, t in self.items()}
@@ -118,6 +136,17 @@ def _make_batch(
     own["__module__"] = __name__
     batch: TensorBatch = type("TensorBatch", (TensorBatch,), own)(tensors)
     return batch
+
+
+def _collate(batches: Sequence[TensorBatch], **_: object) -> TensorBatch:
+    """Refuse to stack batches. One alone only gains an axis, which some networks accept."""
+    if len(batches) > 1:
+        raise DataError(_BATCHED_TWICE)
+    warnings.warn(_BATCHED_TWICE, stacklevel=2)
+    return type(batches[0])(default_collate([dict(batches[0])]))
+
+
+default_collate_fn_map[TensorBatch] = _collate  # as the documentation of `default_collate` advises
 
 
 class StreamDataset(IterableDataset[TensorBatch]):

@@ -29,6 +29,7 @@ class GraphNetwork(nn.Module):
     """
 
     adds_input = True  # `Supervised` adds it instead if it predicts the change
+    _dimensions: int | None = None  # unknown in a module that an older version pickled
 
     def __init__(
         self,
@@ -43,6 +44,7 @@ class GraphNetwork(nn.Module):
         super().__init__()
         if min(channels, history, dimensions, width, layers) < 1 or extra_channels < 0:
             raise ConfigError("GraphNetwork needs positive sizes, and no negative extra_channels.")
+        self._dimensions = dimensions
         self._latest = slice((history - 1) * channels, history * channels)
         self.first = nn.Linear(history * channels + extra_channels, width)
         self.messages = nn.ModuleList(_mlp(width + dimensions + 1, width) for _ in range(layers))
@@ -64,6 +66,8 @@ class GraphNetwork(nn.Module):
         """
         chunk = CHUNK if values.is_cpu else GPU_CHUNK
         is_traced = torch.compiler.is_compiling() or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+        if not is_traced:
+            self._check_sizes(values, positions)
         is_recorded = torch.is_grad_enabled() or is_traced
         if is_recorded or edge_length is not None or edges.shape[-1] <= chunk:
             correction = self._at_once(values.mT, positions.mT, edges, edge_length).mT
@@ -71,6 +75,19 @@ class GraphNetwork(nn.Module):
             samples = zip(values.mT, positions.mT, edges, strict=True)
             correction = torch.stack([self._in_chunks(*sample, chunk).T for sample in samples])
         return values[:, self._latest] + correction if self.adds_input else correction
+
+    def _check_sizes(self, values: Tensor, positions: Tensor) -> None:
+        axes = positions.shape[1]
+        if self._dimensions not in (None, axes):
+            raise ConfigError(
+                f"GraphNetwork expects a {self._dimensions}-D mesh, but this one is {axes}-D. "
+                f"Set dimensions: {axes} in its arguments."
+            )
+        if values.shape[1] != self.first.in_features:
+            raise ConfigError(
+                f"GraphNetwork expects {self.first.in_features} input channels, but a sample has "
+                f"{values.shape[1]}. Set its channels, history and extra_channels to match."
+            )
 
     def _at_once(
         self, values: Tensor, positions: Tensor, edges: Tensor, edge_length: Tensor | None

@@ -334,8 +334,11 @@ def _suggest_builtin(name: str) -> str:
     return ""
 
 
-def build(spec: Mapping[str, Any], where: str) -> Any:
-    """Build the plug-in `{use: package.module:Name, field: value, ...}`, or raise ConfigError."""
+def build(spec: Mapping[str, Any], where: str, *, allow_class: bool = False) -> Any:
+    """Build the plug-in `{use: package.module:Name, field: value, ...}`, or raise ConfigError.
+
+    With `allow_class`, any class that is not a dataclass is returned as it is.
+    """
     if "use" not in spec:
         raise ConfigError(
             f"{where}: the key 'use: package.module:Name' is missing.{form_hint(where)}"
@@ -346,10 +349,23 @@ def build(spec: Mapping[str, Any], where: str) -> Any:
     factory = load(path, f"{where}.use")
     values = {key: value for key, value in spec.items() if key != "use"}
     if not dataclasses.is_dataclass(factory) or not isinstance(factory, type):
+        if isinstance(factory, type) and (values or not allow_class) and _needs_instance(factory):
+            raise ConfigError(
+                f"{where}: the class '{path}' is not a dataclass, so Billow cannot create it from "
+                "a config. Decorate it with @dataclasses.dataclass(frozen=True), and declare its "
+                "arguments as fields."
+            )
         if values:
             raise ConfigError(f"{where}: '{path}' takes no fields. Remove {show(list(values))}.")
         return factory
     return construct(factory, values, where)
+
+
+def _needs_instance(cls: type) -> bool:
+    """Return whether a class has public methods that take `self`."""
+    names = (name for name in dir(cls) if name == "__call__" or not name.startswith("_"))
+    methods = (inspect.getattr_static(cls, name, None) for name in names)
+    return any(inspect.isfunction(m) and "self" in inspect.signature(m).parameters for m in methods)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -595,7 +611,7 @@ def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
     if Call in (options := _options(hint)):
         return None if value is None and type(None) in options else Call.of(value, where)
     if isinstance(value, Mapping) and "use" in value:
-        return build(value, where)
+        return build(value, where, allow_class=True)
     if isinstance(value, Mapping) and (nested := _dataclass_in(hint)) is not None:
         return construct(nested, value, where)
     finite = not isinstance(default, float) or math.isfinite(default)

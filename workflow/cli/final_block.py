@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.text import Text
 
 from workflow.averaging.schemes import describe_devices
-from workflow.cli.next_commands import next_commands
+from workflow.cli.next_commands import next_commands, unreached_limit
 from workflow.errors import CheckpointError, DataError
 from workflow.monitor.lost_processes import LOSS_WARNING
 from workflow.monitor.run_stats import as_int, one_line, sanitise
@@ -48,7 +48,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
     warnings = _warning_lines(summary, folder)
     losses = [line for line in warnings if LOSS_WARNING.match(line) and summary.get("restarts")]
     rows = [
-        ("status", _status(summary)),
+        ("status", _status(summary) + unreached_limit(summary, folder)),
         *_training(summary),
         *_validation(summary),
         *_data(summary, _frame_noun(folder)),
@@ -111,7 +111,9 @@ def _validation(summary: Summary) -> Rows:
         if "samples" in scores:
             metric += f" on {counted(scores['samples'], 'sample')}"
         text = verdict(metric, float(scores["value"]), baselines, None)
-        yield "baselines", f"{text}\n{explain_metric(scores['metric'])}".rstrip()
+        if scores["metric"].endswith("]"):  # such as "W1 of particles[0]"
+            text += f"\n{explain_metric(scores['metric'])}"
+        yield "baselines", text
     if best := summary.get("best"):
         criterion = best.get("criterion", "loss")
         text = f"step {best['step']}, {criterion} {float(best['loss']):.4g}"

@@ -38,6 +38,22 @@ def next_commands(summary: Mapping[str, Any], folder: Path) -> Iterator[tuple[st
             yield purpose, billow_command("run", *arguments, *(["--inline"] if inline else []))
 
 
+def unreached_limit(summary: Mapping[str, Any], folder: Path) -> str:
+    """Return a further line for the status of a run whose data ended before `max_steps`."""
+    with suppress(ConfigError):  # the folder is damaged
+        config = read_config(folder / "config.yaml")
+        if summary["status"] == "ended" and (missing := _steps_short(summary, config)):
+            return (
+                f"\nlimits.max_steps={config.limits.max_steps} is only an upper limit; to reach "
+                f"it, set limits.steps_after_end={config.limits.steps_after_end + missing}"
+            )
+    return ""
+
+
+def _steps_short(summary: Mapping[str, Any], config: Config) -> int:
+    return max(0, (config.limits.max_steps or 0) - int(summary["training_steps"]))
+
+
 def _continuation(
     summary: Mapping[str, Any], folder: Path, config: Config
 ) -> tuple[str, list[str | Path]] | None:
@@ -63,5 +79,6 @@ def _continuation(
     if summary["status"] == "ended" or (overrides and summary.get("stream_state") == "ended"):
         if config.source.contact is not None and config.source.stream.engine == "sst":
             return None  # it would wait for another simulation
-        overrides.append(f"limits.steps_after_end={config.limits.steps_after_end + steps}")
+        more = _steps_short(summary, config) or steps
+        overrides.append(f"limits.steps_after_end={config.limits.steps_after_end + more}")
     return "to train on" if overrides else "to resume", ["--resume", folder, *overrides]

@@ -51,6 +51,7 @@ _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's erro
 
 _PART = rf"[\w-]{{1,{MAX_KEY_LENGTH}}}"
 _KEY = re.compile(rf"{_PART}(\.{_PART}){{0,{MAX_DEPTH - 1}}}")
+DATA_SUFFIXES = (".bp", ".bp4", ".bp5", ".h5", ".hdf5", ".nc", ".npy", ".npz", ".zarr", ".pvd")
 
 
 class Config(ConfigSection):
@@ -195,6 +196,7 @@ def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
     """Load a YAML file and apply `key=value` overrides; see `load_config`."""
     if not os.path.exists(path):
         path = Path(os.path.expanduser(os.path.expandvars(path)))
+    _refuse_other_file(path)
     if not os.path.exists(path) and path.stem in example_names():
         command = f"{billow_command('init', '--example', path.stem)} > {path.stem}.yaml"
         raise ConfigError(f"{path} does not exist. To get the example of that name: {command}")
@@ -204,6 +206,24 @@ def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
         draft.keep_paths()
         _cap_timeouts(draft.values)
     return draft.finish(overrides, path.absolute().parent)
+
+
+def _refuse_other_file(path: Path) -> None:
+    """Explain what to do with code or data that was given in place of a config."""
+    if not os.path.exists(path):
+        return
+    suffix = path.suffix.lower()
+    if suffix in (".py", ".ipynb"):
+        raise ConfigError(
+            f"{path} is Python code, but a YAML config is needed. If it calls billow.run, start it "
+            "with Python. If it defines a simulation or a network, name that in a config, as in "
+            f'{{use: "{path.stem}:NAME"}}. `billow init` prints an example.'
+        )
+    if suffix in DATA_SUFFIXES:
+        raise ConfigError(
+            f"{path} is data, but a YAML config is needed. To write one for it: "
+            f"{billow_command('init', '--from', path)} > my.yaml"
+        )
 
 
 def dump_config(config: Config) -> str:

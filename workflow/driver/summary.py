@@ -76,6 +76,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     if divergence := run.divergence():
         log.warning("The run %s.", divergence["message"], extra=UNLISTED)
         run.reason = "; ".join(filter(None, [run.reason.rstrip("."), divergence["message"]]))
+    _warn_of_unreached_limit(run)
     wall_s = time.time() - run.began
     training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
     losses = run.losses
@@ -144,6 +145,19 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "peak_memory_bytes": {**run.peaks, **produced["peaks"]},
         "warnings": read_warnings(run.folder).lines(),  # last, as the entries above may warn
     }
+
+
+def _warn_of_unreached_limit(run: DataContext) -> None:
+    limits = run.config.limits
+    if run.status == "ended" and limits.max_steps and run.training.steps < limits.max_steps:
+        log.warning(
+            "The data ended after %d of the %d steps that limits.max_steps allows. To take the "
+            "rest on the replay buffer, set limits.steps_after_end=%d.",
+            run.training.steps,
+            limits.max_steps,
+            limits.steps_after_end + limits.max_steps - run.training.steps,
+            extra=UNLISTED,  # it would be wrong after a resume
+        )
 
 
 def _best(run: DataContext) -> dict[str, Any] | None:

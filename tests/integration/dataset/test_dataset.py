@@ -244,3 +244,14 @@ def test_the_example_beats_persistence():
     assert process.returncode == 0
     error, persistence = map(float, re.findall(r"\d\.\d+e[+-]\d+", output))
     assert error < 0.05 * persistence
+
+
+def test_habits_from_other_datasets_are_explained(whole):
+    _, batches = whole
+    with pytest.raises(billow.DataError, match=r"use batch\['target'\]"):
+        for _x, _y in DataLoader(batches, batch_size=None):
+            pass
+    with pytest.raises(billow.DataError, match="batch_size=None"):
+        next(iter(DataLoader(batches, batch_size=32)))
+    with pytest.warns(UserWarning, match="batch_size=None"):
+        assert next(iter(DataLoader(batches)))["target"].shape[:2] == (1, 4)
