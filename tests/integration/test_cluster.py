@@ -131,7 +131,7 @@ def test_a_job_outlives_its_driver_its_head_its_restart_budget_and_a_neighbour(s
     folder, _ = submit(site, "light.yaml", "--nodes", 2, "--cpus", 1, *ENDLESS, strict)
     neighbour = ("--slurm", "--nodes", 2, "--cpus", 1, "--doctor", "--wait", "--out", "doctor")
     report = site.billow("submit", "light.yaml", *neighbour)
-    assert all(f"received 3 iterations from {host}" in report for host in NODES)
+    assert all(f"received 3 outputs from {host}" in report for host in NODES)
     assert "gloo between 2 CPU ranks on 2 nodes" in report
     assert "already has job" in site.billow(*bad, "--continue", code=2)
     for start, victim in enumerate(["billow run", "gcs/gcs_server"], 1):

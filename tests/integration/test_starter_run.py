@@ -29,6 +29,8 @@ def test_it_trains_replaces_a_learner_resumes_and_exports(tmp_path):
     assert resumed["training_steps"] == 30
     assert resumed["weights_digest"] == unbroken["weights_digest"]
     assert resumed["loss_last"] < resumed["loss_first"]
+    curve = billow.load_run(tmp_path / "inline").tables["learner/heldout_loss"]["value"]
+    assert curve[-1] < 0.8 * curve[0]  # the page shows the model learning
 
     complete("export", "run", "--out=model.safetensors")
     weights = billow.load_model(tmp_path / "model.safetensors").network.parameters()

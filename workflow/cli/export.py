@@ -10,8 +10,8 @@ from pathlib import Path
 WHAT = "export the trained model as one file"
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
 that describes them. billow.load_model(FILE) loads it without the run folder. An ONNX file also runs
-without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and held-out
-error are printed beside the original's.
+without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and
+validation error are printed beside the original's.
 
 examples:
   billow export runs/khi-inversion-20260101-120000 --out khi.safetensors
@@ -77,7 +77,10 @@ def run(options: argparse.Namespace) -> int:
         )
         print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")
     if report.table:
-        print(format_table(report.table), *report.notes, sep="\n")
+        # The table's keys are released, so they keep the older word.
+        table = {key.replace("held-out", "validation"): row for key, row in report.table.items()}
+        notes = [note.replace("held-out", "validation") for note in report.notes]
+        print(format_table(table), *notes, sep="\n")
     return 0
 
 

@@ -357,7 +357,7 @@ function labelOf(curve) {
 }
 
 function constantInWords({ title, unit, curves, definition }) {
-  const values = curves.map((curve) => `${curve.name === title.toLowerCase() ? "" : `${labelOf(curve)} `}${exact(curve.latest)}`);
+  const values = curves.map((curve) => `${curve.name.toLowerCase() === title.toLowerCase() ? "" : `${labelOf(curve)} `}${exact(curve.latest)}`);
   const constant = curves.some((curve) => curve.x.length > 1) ? " (constant)" : "";
   return `${title}${unit && ` [${unit}]`}: ${values.join(", ")}${constant}. ${definition}`.trim();
 }

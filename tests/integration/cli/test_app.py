@@ -136,7 +136,7 @@ def test_an_inline_run_ends_with_exit_code_0_and_can_be_watched(capsys, tmp_path
     arguments = ["limits.max_steps=20", "--inline", "--plain", "--out", str(out)]
     assert main(["run", RECORDING, *arguments]) == 0
     said = capsys.readouterr().out
-    assert "held-out loss" in said
+    assert "validation loss" in said
     assert str(out) in said.replace("\n", "")
     assert main(["watch", str(out), "--text", "--once"]) == 0
     watched = capsys.readouterr().out
@@ -174,7 +174,7 @@ def test_the_doctor_finds_this_machine_fit():
         timeout=150,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 iterations from a subprocess" in done.stdout
+    assert "3 outputs from a subprocess" in done.stdout
     assert "this machine can run Billow" in done.stdout
 
 

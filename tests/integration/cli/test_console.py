@@ -95,7 +95,7 @@ def test_warnings_stay_on_a_terminal_and_ctrl_c_is_answered_while_the_run_is_bus
         assert text in block
     assert "from a library" in above
     assert "Stopping" in above
-    assert "held-out loss" not in above  # the live table has gone
+    assert "validation loss" not in above  # the live table has gone
     assert "aborted" in block
     assert (
         main(

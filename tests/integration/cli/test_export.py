@@ -143,7 +143,7 @@ def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
     finished, file = trained
     out = str(tmp_path / "m.onnx")
     assert main(["export", str(finished.folder), "--out", out, *flags.split()]) == 0
-    assert re.search("original.*exported.*size.*latency.*held-out", capsys.readouterr().out, re.S)
+    assert re.search("original.*exported.*size.*latency.*validation", capsys.readouterr().out, re.S)
     surrogate = load(file)
     np.save(tmp_path / "in.npy", surrogate.examples["particles"])
     command = [sys.executable, "-I", "-c", WITHOUT_BILLOW]
@@ -160,6 +160,6 @@ def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path,
     finished, _ = trained
     assert main(["export", str(finished.folder), "--out", str(tmp_path / "m")]) == 0
     printed = re.search(
-        r"normalised held-out loss in torch +(\S+) +(\S+)", capsys.readouterr().out
+        r"normalised validation loss in torch +(\S+) +(\S+)", capsys.readouterr().out
     ).groups()
     assert [*map(float, printed)] == pytest.approx([finished.summary["loss_last"]] * 2, rel=1e-3)

@@ -22,8 +22,8 @@ def test_inspect_lists_iterations_boxes_species_and_units(command, tmp_path):
     code, text = command("inspect", write_series(tmp_path / "s.bp5", [10, 30, 20]))
     assert code == 0
     assert {" ".join(line.split()) for line in text.splitlines()} >= {
-        "iterations 3 (10 to 30)",
-        "boxes 2 per iteration",
+        "outputs 3 (10 to 30)",
+        "boxes 2 per output",
         "species e: 80 particles",
         "momentum/x,y,z m kg s^-1",
         "mass kg",

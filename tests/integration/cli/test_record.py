@@ -80,14 +80,14 @@ def test_a_stream_is_recorded_beside_its_reader_and_replayed_bit_for_bit(process
     seen, state = read("sst", live)
     said, code = ended(recorder)
     assert (code, state) == (0, StreamState.ENDED), said
-    assert "the stream ended: 4 iterations, 10 to 50; " in said
+    assert "the stream ended: 4 outputs, 10 to 50; " in said
     assert "MiB/s" in said
     assert [iteration for iteration, *_ in seen] == list(kit.ITERATIONS)
     replay = processes.billow("replay", archive, "--stream", again, "--every", "0.01")
     replayed, state = read("sst", again)
     said, code = ended(replay)
     assert (code, state) == (0, StreamState.ENDED), said
-    assert "ended after 4 iterations" in said
+    assert "ended after 4 outputs" in said
     kit.assert_same_bits(replayed, seen)
     assert processes.billow("record", live, "--out", archive).wait(kit.PATIENCE_S) == 2  # taken
 
@@ -150,9 +150,7 @@ def test_a_lost_producer_is_lost_in_the_archive_and_in_its_replay(processes, tmp
     writer.kill()
     said, code = ended(recorder)
     assert code == 3, said
-    assert (
-        "the producer was lost; the archive is marked incomplete: 2 iterations, 0 to 10; " in said
-    )
+    assert "the producer was lost; the archive is marked incomplete: 2 outputs, 0 to 10; " in said
     replay = processes.billow("replay", archive, "--stream", again, "--every", "0")
     seen, state = read("sst", again)
     said, code = ended(replay)
@@ -173,7 +171,7 @@ def test_an_interrupted_recording_is_closed(processes, tmp_path):
     recorder.send_signal(signal.SIGINT)
     said, code = ended(recorder)
     assert code == 130, said
-    assert "interrupted; the archive was closed: 1 iterations, 0 to 0; " in said
+    assert "interrupted; the archive was closed: 1 outputs, 0 to 0; " in said
     seen, state = read("zarr", archive)
     assert state is StreamState.ENDED
     assert [(n, offers) for n, offers, *_ in seen] == [(0, ("e/charge", "e/mass", "e/momentum"))]

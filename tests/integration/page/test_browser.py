@@ -74,13 +74,13 @@ def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
     with page(finished) as url:
         open_unfolded(tab, url)
         for panel in PANELS:
-            tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
-        until(lambda: tab.locator("#physics figure:visible canvas").count() == 8)
+            tab.wait_for_selector(f"#{panel} figure:visible[data-points]:not([data-points='0'])")
+        until(lambda: tab.locator(":is(#physics, #phase) figure:visible canvas").count() == 8)
         assert tab.locator("figure[data-points='0']:visible, #fields:visible").count() == 0
         assert MARKUP in tab.inner_text("#notes")
         stage = billow.load_run(finished).summary["bottleneck"]["stage"]
         assert f"{stage}. Shares of time: simulation" in tab.inner_text("#run dl")
-        assert "Shares of time" in tab.inner_text("#run .charts")
+        assert "% of the training time" in tab.inner_text("#run")
         assert tab.locator("img").count() == 0
     assert url + "page.js" in tab.asked
     assert [address for address in tab.asked if not address.startswith((url, "data:"))] == []
@@ -118,15 +118,17 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         rollout["persistence"][0], rel=1e-3
     )
     with page(run.folder) as url:
-        open_unfolded(tab, url)
+        tab.goto(url)
         until(lambda: tab.locator("#fields canvas:visible").count() == 3)
         tab.locator("#why", has_text="reading the journal").wait_for(state="detached")
-        tab.wait_for_selector("#run canvas")
+        open_unfolded(tab, url)
+        tab.wait_for_selector("#run canvas, #run .constants:not(:empty)")
         tab.wait_for_selector("#physics", state="hidden")
-        tab.locator("#learning .u-series", has_text="learning rate").get_by_text("0.03").wait_for()
+        tab.locator("#learning .constants", has_text="Learning rate: 0.03").wait_for()
+        assert tab.locator("figure:visible", has_text="Learning rate").count() == 0
         assert tab.locator("figure h3").first.inner_text() == "Loss"
         tab.locator("#rollout figure[data-points='6']", has_text="persistence").wait_for()
-        assert f"step {run.summary['best']['step']}, held-out" in tab.inner_text("#learning dl")
+        assert f"step {run.summary['best']['step']}, validation" in tab.inner_text("#learning dl")
         assert f"{RECORD}: truth" in tab.inner_text("#fields")
         assert tab.locator("img, #reducer:visible").count() == 0
         assert "torch.nn:Conv2d" in tab.inner_text("#config")
@@ -139,12 +141,12 @@ def test_runs_are_sorted_selected_and_opened(tab, tmp_path):
     names, legend = tab.locator("#runs a"), tab.locator("#learning .u-legend")
     with page(first, others=others) as url:
         tab.goto(url)
-        legend.get_by_text(f"{MARKUP}: held out").wait_for()
+        legend.get_by_text(f"{MARKUP}: validation").wait_for()
         tab.wait_for_selector("#learning figure[data-scale=log]")
         tab.locator("#why", has_text="3 ended").wait_for()  # a slow answer leaves rows unread
         for column, order in (
-            ("Best held-out loss", ["c", MARKUP, "b"]),
-            ("Best held-out loss", [MARKUP, "c", "b"]),
+            ("Best validation loss", ["c", MARKUP, "b"]),
+            ("Best validation loss", [MARKUP, "c", "b"]),
         ):
             tab.locator("#runs th button", has_text=column).click()
             assert names.all_inner_texts() == order
@@ -152,7 +154,7 @@ def test_runs_are_sorted_selected_and_opened(tab, tmp_path):
         assert [name for name in names.all_inner_texts() if name != MARKUP] == ["c", "b"]
         tab.get_by_label("Draw the curves of c").uncheck()
         tab.wait_for_selector("#learning figure[data-scale=linear]")
-        assert "c: held out" not in legend.inner_text()
+        assert "c: validation" not in legend.inner_text()
         assert tab.locator("img, #stream:visible").count() == 0
         tab.get_by_role("link", name="c", exact=True).click()
         legend.get_by_text("0.01", exact=True).wait_for()
@@ -164,14 +166,14 @@ def test_runs_are_filtered_and_the_newest_with_steps_are_drawn(tab, tmp_path):
     runs = [write_run(tmp_path / f"run{i}", [1.0] * (i < 7), lr=10**-i) for i in range(8)]
     for i, run in enumerate(runs):
         os.utime(run / "config.yaml", (i, i))
-    curves = tab.locator("#learning .u-label", has_text="held out")
+    curves = tab.locator("#learning .u-label", has_text="validation")
     with page(runs[0], others=runs[1:]) as url:
         tab.goto(url)
         tab.locator("#why", has_text="8 ended").wait_for()
         for text, rows in {"": "65432107", "lr >= 1e-1": "10", "ended RUN3": "3", "?": ""}.items():
             tab.fill("#filter", text)
             assert tab.locator("#runs a:visible").all_inner_texts() == [f"run{i}" for i in rows]
-            wanted = {f"run{i}: held out" for i in rows[:5]}
+            wanted = {f"run{i}: validation" for i in rows[:5]}
             until(lambda wanted=wanted: {*curves.all_inner_texts()} == wanted)
         tab.click("#columns summary")
         tab.get_by_label("learners.optimizer.lr").uncheck()
@@ -210,9 +212,9 @@ def test_problems_come_first_kills_are_marked_and_the_rest_is_folded(tab, tmp_pa
         tab.get_by_role("link", name="1 fault, 1 warning").wait_for()
         assert MARKUP in tab.locator("main > :visible").first.inner_text()
         until(lambda: ["learner-1 lost", True] in canvas_texts(tab))
-        assert tab.locator("img, details[open]").count() == 0
+        assert tab.locator("img, details[open]:visible").count() == 0
         tab.get_by_role("link", name="Events").click()
-        until(lambda: tab.evaluate("history.state"))
+        until(lambda: "events" in (tab.evaluate("history.state") or ()))
         tab.reload()
         tab.wait_for_selector("#notes li")
     assert tab.said == []
@@ -279,6 +281,10 @@ def test_the_legend_follows_the_latest_value(tab, tmp_path):
             tab.locator("#learning .u-legend").get_by_text(str(value)).wait_for()
         tab.locator("#learning .u-over").hover()
         tab.locator("#learning .u-legend").get_by_text("0.25").wait_for()
+        journal.write("learner/lr", step=0, value=0.5)
+        tab.get_by_text("Learning rate: 0.5").wait_for()
+        journal.write("learner/lr", step=1, value=0.4)  # no longer constant, so it gets a chart
+        tab.locator("figure", has_text="Learning rate").locator("canvas").wait_for()
     assert tab.said == []
 
 
@@ -293,6 +299,7 @@ def test_extreme_losses_have_an_axis_and_late_steps_all_their_digits(tab, tmp_pa
         tab.locator("#learning .u-legend").get_by_text("123457").wait_for()
         labels = tab.evaluate("drawn.get(LOSS).uplot.axes[1]._values")
         assert 5 < len(set(labels)) == len(labels) < 15
+        assert all("e" in label for label in labels)
     assert tab.said == []
 
 
@@ -318,7 +325,7 @@ def test_nothing_lies_on_anything_else(finished, tab, width, scheme):
     with page(finished) as url:
         open_unfolded(tab, url)
         for panel in PANELS:
-            tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
+            tab.wait_for_selector(f"#{panel} figure:visible[data-points]:not([data-points='0'])")
         boxes = [one.bounding_box() for one in tab.locator("figure, header, h2, dl").all()]
         wide = tab.evaluate("document.documentElement.scrollWidth")
     assert wide <= width
@@ -405,6 +412,6 @@ def test_the_figures_and_numbers_of_callbacks_are_shown(tab, tmp_path):
         tab.goto(f"{url}#callbacks")
         widths = "images => images.map((image) => image.naturalWidth)"
         until(lambda: tab.locator("#callbacks img:visible").evaluate_all(widths) == [100, 6, 5])
-        tab.wait_for_selector("#callbacks figure[data-points='3']")
+        tab.locator("#callbacks").get_by_text("n: 7 (constant)").wait_for()
         assert "../<b>" in tab.inner_text("#callbacks")
     assert tab.said == []

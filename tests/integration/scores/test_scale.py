@@ -156,14 +156,14 @@ def test_evaluate_repeats_the_numbers_of_the_final_block(capsys):
     last = str(sorted(Path("run/checkpoints").glob("step-*"))[-1])
     scores = evaluated(last)["one_step"]
     assert (
-        re.search(r"held-out loss (\S+) on 8 samples", capsys.readouterr().out)[1]
-        == (re.search(r"held-out loss (\S+) \(untrained: \S+\) on 8 samples", block)[1])
+        re.search(r"validation loss (\S+) on 8 samples", capsys.readouterr().out)[1]
+        == (re.search(r"validation +loss (\S+) \(untrained: \S+\) on 8 samples", block)[1])
     )
     assert scores == {"model": pytest.approx(summary["baselines"]["value"], rel=1e-5), "samples": 8}
     assert "VRMSE of target on 8 samples" in block
     evaluated("run")
     text = capsys.readouterr().out
-    assert f"held-out loss {summary['best']['loss']:.4g} on 8 samples" in text
+    assert f"validation loss {summary['best']['loss']:.4g} on 8 samples" in text
     assert "validation.windows=16" in text
     assert "optimistic" in text
     assert "optimistic" in block

@@ -137,7 +137,7 @@ def test_b34_a_simulation_that_never_sends_its_first_iteration_is_told(run_light
         writer.kill()
         writer.wait()
     assert finished.summary["status"] == "failed", finished.explain()
-    assert "no first iteration after" in finished.summary["reason"]
+    assert "no first output after" in finished.summary["reason"]
     assert "producer status: its contact file" in finished.summary["reason"]
     assert len(finished.events("stream/no_first_iteration")) == 1
 

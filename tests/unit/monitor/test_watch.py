@@ -131,7 +131,13 @@ def test_the_view_says_all_that_matters_in_words(tmp_path, how):
 def test_the_progress_fits_one_line(tmp_path):
     line = view_of(tmp_path, whole_run()).one_line()
     assert "\n" not in line
-    for words in ("steps 7", "frames 20 (1 lost)", "samples 15", "loss 2.1", "held-out 1.25"):
+    for words in (
+        "steps 7",
+        "frames 20 (1 lost)",
+        "samples 15",
+        "loss 2.1",
+        "validation loss 1.25",
+    ):
         assert words in line
     assert "suspects learner-1" in line
 
@@ -268,7 +274,7 @@ def test_a_finished_run_is_shown_with_its_summary(tmp_path, terminal, follow):
     console = screen(terminal=terminal, width=160)
     assert watch(tmp_path, follow=follow, console=console).state == "ended"
     text = console.file.getvalue()
-    assert "held-out loss 3.5 untrained -> 1.25" in text
+    assert "validation loss 3.5 untrained -> 1.25" in text
     assert "ledger closed" in text
     assert "4 lost" in text, "what was settled at the end counts"
     assert "last known: producer lost" in text

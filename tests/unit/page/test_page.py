@@ -191,7 +191,8 @@ def test_what_is_lost_has_its_reason_and_the_ledger_adds_up(tmp_path):
     ledger = news["ledger"]
     assert dict(ledger["parts"]) == {
         "made into samples": 2,
-        "held out for validation": 2,
+        "held out": 2,
+        "only inputs": 0,
         "dropped": 2,
         "lost": 1,
         "in flight": 3,

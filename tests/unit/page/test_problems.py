@@ -1,8 +1,12 @@
 """The page and the HTML report list what went wrong, and show no credentials."""
 
+import time
 from html import escape
 
+import pytest
+
 from tests.support.pages import write_run
+from workflow.diagnosis.report import Diagnosis, Incident
 from workflow.monitor.report_html import render_report
 from workflow.monitor.run_data import load_run
 from workflow.page.config_keys import read_keys
@@ -19,7 +23,12 @@ def test_failed_members_kills_and_warnings_are_listed(tmp_path):
             journal.write("ensemble/member", member=member, state=state, parameters={"a": 2})
         journal.write("run/resume", step=20, since=journal.size(), after=0)
     page = read_page(tmp_path)
-    texts = ["Ensemble member 1 (a=2) failed.", "shard-0 lost at step 20.", "<b> is masked."]
+    texts = [
+        "Ensemble member 1 (a=2) failed. Not recovered: it has no attempt left.",
+        "Ensemble member 2 (a=2) failed. Not recovered before the run ended.",
+        "shard-0 was lost at step 20. Not replaced: the run was ending.",
+        "<b> is masked.",
+    ]
     assert [text for _, text in page.news(0, 0.0)["problems"]] == texts
     assert page.charts["learning/total"].interruptions == [(20, "resumed"), (20, "shard-0 lost")]
     top = render_report(load_run(tmp_path)).partition("<h2>Overview")[0]
@@ -33,3 +42,34 @@ def test_the_config_is_shown_without_credentials(tmp_path):
     for shown in map(str, (page, report, read_keys(config))):
         assert "https://***@tracker" in shown
         assert "hunter2" not in shown
+
+
+@pytest.mark.parametrize(
+    ("later", "end", "outcome"),
+    [
+        ([], None, "Not replaced so far"),
+        (["learner/join"], None, "Recovering"),
+        (["learner/join", "reduce/update"], None, "Recovered"),
+        (["reduce/update"], "ended", "went on without it"),
+        ([], "failed", "Not recovered"),
+    ],
+)
+def test_a_kill_is_one_entry_that_says_how_it_ended(tmp_path, later, end, outcome):
+    write_run(tmp_path, [1.0], status=None)
+    with Journal(tmp_path / "journal/run.jsonl", "run") as journal:
+        journal.write("learner/lost", learner="learner-1", step=10, why="learner-1: it died")
+        journal.write("log/warning", process="driver", why="learner-1 was lost: it died")
+        for event in later:
+            journal.write(event, learner="learner-1", step=10)
+        if end:
+            journal.write("run/end", value=end, why="Last failure: it died")
+    now = time.time()
+    facts = {"host": None, "nodes": [], "start": now, "detected": now, "end": now, "step": 10}
+    found = {"learner-1": "crash", "n2": "delay"}
+    (tmp_path / "telemetry").mkdir()
+    incidents = [Incident(culprit=who, type=what, **facts) for who, what in found.items()]
+    Diagnosis(incidents=incidents).save(tmp_path)
+    kill, other = read_page(tmp_path).news(0, now)["problems"]
+    assert outcome in kill.text
+    assert "it died" in kill.text
+    assert "delay on n2" in other.text

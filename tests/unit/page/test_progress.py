@@ -86,7 +86,7 @@ def test_the_best_checkpoint_is_named_and_marked(tmp_path):
     page = PageState(tmp_path)
     feed(page, "checkpoint/written", step=400, best={"step": 200, "loss": 0.5})
     rows = {label: text for label, text, _ in page.news(0, 1.0)["words"]["learning"]}
-    assert rows["best checkpoint"] == "step 200, held-out loss 0.5"
+    assert rows["best checkpoint"] == "step 200, validation loss 0.5"
     assert drawn(page, "learning/total")["best"] == 200
 
 
