@@ -6,7 +6,7 @@
     billow evaluate runs/my-run-*
 
 The generated config reads the node values, positions and edges, and trains
-`learners.graph_network:GraphNetwork` to predict the next output; see docs/layouts.md.
+`learners.graph_network:GraphNetwork` to predict the next output; see docs/input-formats.md.
 """
 
 import numpy as np

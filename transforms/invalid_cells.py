@@ -2,7 +2,7 @@
 
 A peak or a point source must not be taken for a fault, so a value counts as one only if a wide
 gap separates it from all others. Ordinary fields cost a minimum, a maximum and a sample of a few
-hundred cells. See docs/fields.md#invalid-values for the rules.
+hundred cells. See docs/input-formats.md#invalid-values for the rules.
 """
 
 from __future__ import annotations

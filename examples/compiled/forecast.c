@@ -55,7 +55,7 @@ int main(int argc, char **argv) {
       adios2_define_variable(to, "step", adios2_type_int32_t, 0, NULL, NULL, NULL, fixed);
   adios2_variable *time =
       adios2_define_variable(to, "time", adios2_type_double, 0, NULL, NULL, NULL, fixed);
-  /* All ranks must open the stream in the same clock second; see docs/your-simulation.md. */
+  /* All ranks must open the stream in the same clock second; see docs/limits.md. */
   for (struct timeval t; rank == 0 && gettimeofday(&t, NULL) == 0 && t.tv_usec / 100000 != 1;) {}
   MPI_Barrier(MPI_COMM_WORLD);
   adios2_engine *output = adios2_open(to, "state", adios2_mode_write);

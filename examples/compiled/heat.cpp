@@ -32,7 +32,7 @@ int main(int argc, char **argv) {
     auto step_number = io.DefineVariable<int>("step");
     auto time = io.DefineVariable<double>("time");
     io.DefineAttribute<double>("alpha", alpha);
-    // All ranks must open the stream in the same clock second; see docs/your-simulation.md.
+    // All ranks must open the stream in the same clock second; see docs/limits.md.
     for (timeval now; rank == 0 && gettimeofday(&now, nullptr) == 0 && now.tv_usec / 100000 != 1;) {}
     MPI_Barrier(MPI_COMM_WORLD);
     adios2::Engine output = io.Open(argv[1], adios2::Mode::Write);

@@ -43,7 +43,7 @@ program heat
   call adios2_define_variable(step_number, io, 'step', adios2_type_integer4, err)
   call adios2_define_variable(time, io, 'time', adios2_type_dp, err)
   call adios2_define_attribute(attribute, io, 'alpha', alpha, err)
-  ! All ranks must open the stream in the same clock second; see docs/your-simulation.md.
+  ! All ranks must open the stream in the same clock second; see docs/limits.md.
   do while (rank == 0)
     call date_and_time(values=clock)
     if (clock(8)/100 == 1) exit

@@ -25,7 +25,7 @@ from workflow.types import Array, Gradient, Update
 
 
 class ReducerPlugin(Protocol):
-    """A `reducer.use` class; see `learners.reducers.reducer.Reducer.reduce` and docs/api.md."""
+    """A `reducer.use` class; see `learners.reducers.reducer.Reducer` and docs/protocols.md."""
 
     def reduce(
         self, step: int, *gradients: Any, **options: Any

@@ -1,4 +1,4 @@
-"""The steps of docs/picongpu.md, on both outputs of a real run.
+"""The steps of docs/particles.md, on both outputs of a real run.
 
 PIConGPU itself is not run: `picongpu_kit` stands in for it where the output is live.
 """
@@ -173,9 +173,9 @@ def test_spectra_do_not_depend_on_the_unit_in_which_they_are_stored(chain, files
 
 def test_the_comments_and_the_manual_give_the_same_settings(config):
     options = "\n".join(re.findall(r"^#   (--.*)", config, re.M))
-    assert f"```text\n{options}\n```" in (kit.ROOT / "docs/picongpu.md").read_text()
+    assert f"```text\n{options}\n```" in (kit.ROOT / "docs/particles.md").read_text()
     settings = json.loads(re.search(r'\{"iteration.*\}{4}', config, re.S)[0].replace("#", ""))
-    assert settings == kit.manual_settings() == kit.manual_settings("your-simulation.md")
+    assert settings == kit.manual_settings()
 
 
 def test_the_radiating_species_is_chosen_over_more_numerous_ions(sources, config):
@@ -232,7 +232,7 @@ def test_the_run_gives_the_figures_and_predictions(from_files, files, tmp_path):
         ["infer", model, "--on", *files, "--out", tmp_path / "predictions.bp5"],
     ]:
         assert main([*map(str, command)]) == 0
-    promised = re.findall(r"`(\w+\.png)`", (kit.ROOT / "docs/picongpu.md").read_text())
+    promised = re.findall(r"`(\w+\.png)`", (kit.ROOT / "docs/particles.md").read_text())
     assert set(promised) <= {file.name for file in (tmp_path / "figures").iterdir()}
 
 

@@ -20,9 +20,10 @@ RECORDINGS = ("simData.bp5", "e_radAmplitudes.bp5")
 OF_THE_ENCODING = ("iterationEncoding", "iterationFormat", "basePath", "snapshot", "shape", "value")
 
 
-def manual_settings(page="picongpu.md"):
-    """Return the stream.json of a page of the manual."""
-    blocks = re.findall(r"```json(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
+def manual_settings():
+    """Return the stream.json of the manual."""
+    page = (ROOT / "docs/your-simulation.md").read_text()
+    blocks = re.findall(r"```json(.*?)```", page, re.S)
     return next(settings for settings in map(json.loads, blocks) if "adios2" in settings)
 
 

@@ -29,7 +29,7 @@ START_S, RECOVERY_S = 1800.0, 120.0
 
 @dataclass(frozen=True, kw_only=True)
 class DrillOptions:
-    """The options of `billow drill`; see docs/cli.md."""
+    """The options of `billow drill`, which its --help describes."""
 
     seed: int = 0
     types: Sequence[str] | None = None

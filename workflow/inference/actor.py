@@ -52,7 +52,7 @@ class BoxResult:
     Attributes:
         predictions: The model's output for this iteration, by array name.
         forecasts: Its output for `forecast_iteration`, the next one.
-        anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/deployment.md.
+        anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/formats.md.
         vortex_score: That of the predicted clouds; see `workflow.scores.vortex_score`.
         latent: The latent vector of its cloud.
         member: The index of its ensemble member.

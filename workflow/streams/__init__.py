@@ -8,7 +8,7 @@ Engines:
 
 - `sst`: a live stream between processes.
 - `bp5`: a finished or growing file, or a series of files (`bp4` is read-only).
-- `zarr`: a finished or growing archive (see docs/streams.md).
+- `zarr`: a finished or growing archive (see docs/input-formats.md).
 - `hdf5`, `json`: a file or a series of files, read-only; they require the `hdf5` extra.
 - `netcdf`, `npy`: likewise, with a layout. So are `hdf5` and `zarr` files that are not openPMD.
 - `vtk`, `xarray`, `torch`: likewise, through PyVista, a plug-in of xarray, or `torch.load`.

@@ -1,4 +1,4 @@
-"""The training loop. See docs/distributed-training.md.
+"""The training loop. See docs/protocols.md.
 
     plan a block -> the ranks run it -> review their reports -> commit the finished steps
 

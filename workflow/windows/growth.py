@@ -2,7 +2,7 @@
 
 Growth alone is no fault, since a physical instability also grows by orders of magnitude. The
 amplitude of a field is its largest distance from the middle of its first range. See
-docs/fields.md#invalid-values for the rules.
+docs/input-formats.md#invalid-values for the rules.
 """
 
 from __future__ import annotations

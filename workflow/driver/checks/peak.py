@@ -29,7 +29,8 @@ GIB = 2**30
 READER_ITERATIONS = 2  # one being read, one in transit
 WRITER_ITERATIONS = 2  # in a writer process: QueueLimit 1, plus the one that is being written
 
-# Measured with CPU builds of PyTorch, without data; see docs/benchmarks.md.
+# Proportional set sizes without data, with CPU builds of PyTorch. They are fitted to `billow bench
+# feed` with actors that are ordinary processes, as on a cluster; forked ones take less.
 DRIVER_MB = 300
 RAY_MB = 300
 LEARNER_MB = 280

@@ -18,7 +18,7 @@ from workflow.streams.files.series import (
 
 RECIPE = (
     "To train on it as it is, read it in a Python generator; see the recipe under "
-    '"Other formats" in docs/layouts.md.'
+    '"Other formats" in docs/input-formats.md.'
 )
 SUFFIXES = {
     **dict.fromkeys(("xdmf", "xmf"), "an XDMF file"),

@@ -1,4 +1,4 @@
-"""Read arrays without openPMD metadata, as `source.layout` declares them; see docs/layouts.md.
+"""Read arrays that are not openPMD, as `source.layout` declares them; see docs/input-formats.md.
 
     file or ADIOS2 step ──▶ Store ──▶ Output ──▶ DeclaredStep ──▶ openpmd.Iteration ──▶ frames
 

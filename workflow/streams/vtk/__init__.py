@@ -1,4 +1,4 @@
-"""Read what VTK's readers read, through PyVista; see docs/meshes.md.
+"""Read what VTK's readers read, through PyVista; see docs/input-formats.md.
 
     file or case ──▶ VtkFile ──▶ dataset of one time ──▶ VtkStore ──▶ layouts.OutputSequence
 

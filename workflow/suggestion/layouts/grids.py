@@ -176,7 +176,7 @@ def choose_axes(
         raise ConfigError(
             f"{survey.path} has no array on a grid and no table of points; its largest array is "
             f"{shown}, of shape {entry.shape}. Give that array's axes with --axes, or write "
-            "source.layout by hand; see docs/layouts.md."
+            "source.layout by hand; see docs/input-formats.md."
         )
     if len(options) > 1:
         lines = [f"  --axes {','.join(axes)}   {_explain(axes, entry.shape)}" for axes in options]
