@@ -473,7 +473,7 @@ class BaseRun(ABC):
             reasons = self.ledger.balance().reasons
             worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
             raise DataError(
-                f"{unusable} of {received} boxes were dropped, most by "
+                f"{unusable} of {received} frames were dropped, most by "
                 f"{worst.removeprefix('dropped: ')}. The stream contains "
                 f"{', '.join(self.ingest.in_flight.records)}.\nFix the stream or transforms.chain."
                 + (STATIC_HINT if "missing:" in worst else "")

@@ -235,7 +235,7 @@ class IngestCoordinator:
         if not self.status.stalled_s():
             return lagging
         secondary = self.stream_join.missing() or lagging
-        why = secondary or "the simulation's next iteration has not arrived"
+        why = secondary or "the simulation's next output has not arrived"
         return f"the stream is stalled: {why}"
 
     def producer_absent(self) -> bool:
@@ -665,7 +665,7 @@ class IngestCoordinator:
         reader.unreadable_total += 1
         order = self.in_flight.order
         if reader.unreadable_total > order.unreadable_count:  # no other reader has reported it
-            log.warning("Skipping an iteration: %s", error)
+            log.warning("Skipping an output: %s", error)
         order.unreadable(reader.unreadable_total)
         readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
 

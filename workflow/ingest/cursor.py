@@ -181,7 +181,7 @@ class StreamCursor:
         if len(self._has_grid) > 1:
             self._warnings.warn(
                 "mixed",
-                "only some iterations have a mesh. In the others, tiles divide the range of the "
+                "only some outputs have a mesh. In the others, tiles divide the range of the "
                 "particles and cover different regions. Write a mesh with every particle output.",
             )
 

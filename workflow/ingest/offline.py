@@ -320,7 +320,7 @@ class _Series:
         except (IterationSkipped, StreamBroken) as e:
             if isinstance(e, StreamBroken) and not self._follow:
                 raise  # no writer can have died, so the file is damaged
-            log.warning("Skipping an unreadable iteration: %s", e)
+            log.warning("Skipping an unreadable output: %s", e)
             self._report.missed += 1
 
 

@@ -77,7 +77,7 @@ class OutcomeLog:
     def _warn_once(self, by: str, why: str, iteration: int) -> None:
         if (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS:
             self._warned.add((by, why))
-            log.warning("%s dropped boxes of iteration %d: %s", by, iteration, why)
+            log.warning("%s dropped frames of iteration %d: %s", by, iteration, why)
 
     def lost(self, key: Key, by: str, why: str) -> None:
         """Record that a box can no longer be read. `by` names the actor that should have."""

@@ -47,7 +47,7 @@ class DropReport(Counter[str]):
         contents = ", ".join(sorted(has))
         lacks = contents and chains.missing_records(chain, has)
         return DataError(
-            f"{where}: no box produced a sample. The transforms need "
+            f"{where}: no frame produced a sample. The transforms need "
             f"{', '.join(chains.required_records(chain))}"
             + (f"; the source contains {contents}." if contents else ".")
             + "".join(f" Most were dropped: {reason}." for reason, _ in self.most_common(1))
@@ -159,4 +159,4 @@ class Pipeline:
         if not count:
             raise self.drops.no_samples(self._where[:-2], self._chains.shared, records)
         for reason, boxes in self.drops.faults()[:REASONS]:
-            log.warning("%s%d boxes dropped: %s", self._where, boxes, reason)
+            log.warning("%s%d frames dropped: %s", self._where, boxes, reason)

@@ -283,12 +283,12 @@ class StreamJoin:
     def _warn_unmatched(self, stream: SecondaryStream, why: str) -> None:
         """Warn once if a secondary stream is missing, ends early or never matches."""
         if stream.state is None and stream.newest < 0:
-            dropping = f"Dropping iterations of '{self._in_flight.stream}'"
+            dropping = f"Dropping outputs of '{self._in_flight.stream}'"
             self._warn_once(f"{dropping}, because {stream.describe()}.", key=f"drop {stream.name}")
         if not stream.warned and stream.state is not None:
             stream.warned = True
             log.warning(
-                "Secondary stream '%s' %s after iteration %d. Later iterations of '%s' are "
+                "Secondary stream '%s' %s after iteration %d. Later outputs of '%s' are "
                 "dropped.",
                 stream.name,
                 why,
@@ -297,7 +297,7 @@ class StreamJoin:
             )
         if stream.lacking == WARN_UNMATCHED and not stream.matched:
             log.warning(
-                "None of %d iterations of '%s' was found in secondary stream '%s' (newest: %d "
+                "None of %d outputs of '%s' was found in secondary stream '%s' (newest: %d "
                 "and %d). Configure the simulation to write both at the same iterations.",
                 WARN_UNMATCHED,
                 self._in_flight.stream,
@@ -545,7 +545,7 @@ class StreamJoin:
         elif call.method == "poll" and isinstance(error, DataError):
             if not isinstance(error, IterationSkipped):
                 stream.unreadable += 1
-            log.warning("Skipping an iteration of secondary stream '%s': %s", stream.name, error)
+            log.warning("Skipping an output of secondary stream '%s': %s", stream.name, error)
             skip_bad_step(call.node.name, stream.unreadable, error, self._journal)
         elif isinstance(error, NodeLost):
             self._lose(stream, error)

@@ -57,7 +57,7 @@ def test_drop_reasons_are_shown_and_dropping_all_fails(command, series, caplog, 
     assert code == expected
     assert f"{2 * below} by DropBelow: too early" in screen
     assert ("No training step was taken" in screen) == bool(expected)
-    assert "DropBelow dropped boxes of iteration 0: too early" in caplog.text
+    assert "DropBelow dropped frames of iteration 0: too early" in caplog.text
 
 
 def test_a_replay_shard_that_never_fills_fails_the_run(command):

@@ -63,7 +63,7 @@ def test_an_iteration_without_a_mesh_costs_a_region_only_that_iteration(learn, c
     region = {"use": "transforms.select:Boxes", "unit": "cells", "region": [[0, 8], [0, 16]]}
     summary = learn("source.tiles={x: 2}", meshes=set(range(12)) - {5}, first=[region])
     assert (summary["ledger"]["transformed"], summary["frames_lost"]) == (11, 0)
-    assert "only some iterations have a mesh" in caplog.text
+    assert "only some outputs have a mesh" in caplog.text
 
 
 def test_positions_without_a_grid_are_scaled_by_all_particles(learn):

@@ -332,6 +332,6 @@ def test_a_run_names_and_counts_unusable_files(run_small, tmp_path, caplog, foll
     assert done.summary["ledger_closed"]
     producer = Recording(path=str(path))
     assert done.summary["ledger"]["lost"] == 7 * producer.boxes()
-    assert sum(message.startswith("Skipping an iteration") for message in caplog.messages) == 7
+    assert sum(message.startswith("Skipping an output") for message in caplog.messages) == 7
     replayed = [frames[0].iteration for frames in producer.iterations(0, hosting=Hosting.INLINE)]
     assert replayed == list(range(6, 13))

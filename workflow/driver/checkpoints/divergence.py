@@ -113,9 +113,9 @@ def find_divergence(losses: Mapping[str, Terms], folder: Path, step: int) -> dic
         advice = "there is no good checkpoint"
     else:
         loss = read_metadata(good).get(LOSS)
-        measured = "not validated" if loss is None else f"held-out loss {loss:.4g}"
+        measured = "not validated" if loss is None else f"validation loss {loss:.4g}"
         advice = f"the last good checkpoint is {good.name} ({measured})"
     return {
         "last_good_checkpoint": good and good.name,
-        "message": f"diverged: the held-out loss went from {first:.4g} to {last:.4g}; {advice}",
+        "message": f"diverged: the validation loss went from {first:.4g} to {last:.4g}; {advice}",
     }

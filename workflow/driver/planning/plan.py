@@ -527,7 +527,7 @@ def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transfo
     members = config.source.ensemble is not None or (layout and layout.has_trajectories)
     if members and chains.history_length(chain):
         raise ConfigError(
-            "transforms.chain: a stage that remembers earlier iterations, such as History, would "
+            "transforms.chain: a stage that remembers earlier outputs, such as History, would "
             "mix the members of an ensemble. Use transforms.fields:NextStep with 'history'."
         )
     if moves and chains.history_length(chain):

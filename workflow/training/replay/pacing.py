@@ -161,6 +161,6 @@ def check_pacing(config: Config, samples: int) -> None:
         f"replay: the run would take no training step. The source provides at most {samples} "
         f"training samples; each of the {config.parts} shards needs {pacing.first_samples} to "
         f"start, and then serves {rate:g} batches per sample. Stream more "
-        "iterations, lower replay.micro_batches or replay.batch_size, or raise "
+        "outputs, lower replay.micro_batches or replay.batch_size, or raise "
         "replay.batches_per_sample."
     )
