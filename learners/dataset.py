@@ -32,7 +32,7 @@ POSITION = {"checkpoint": str, "token": str, "position": int}  # the entries tha
 ERRORS = {kind.__name__: kind for kind in (CheckpointError, ConfigError, DataError)}
 LIGHTNING = ("lightning.", "pytorch_lightning.")
 _BATCHED_TWICE = (
-    "billow.dataset yields whole batches, which this DataLoader would stack along a further axis. "
+    "billow.dataset yields whole batches, which this DataLoader stacks along a further axis. "
     "Use DataLoader(dataset, batch_size=None), and set replay.batch_size in the config."
 )
 _READS_AHEAD = (
@@ -85,7 +85,8 @@ class TensorBatch(dict[str, torch.Tensor]):
         # `x, y = batch` would bind the names of the arrays, and fail only inside the network.
         if not torch.compiler.is_compiling():
             caller = sys._getframe(1)
-            if dis.opname[caller.f_code.co_code[caller.f_lasti]].startswith("UNPACK_"):
+            operation, targets = caller.f_code.co_code[caller.f_lasti : caller.f_lasti + 2]
+            if dis.opname[operation] == "UNPACK_SEQUENCE" and targets > 1:
                 arrays = ", ".join(f"batch[{name!r}]" for name in self.keys())
                 raise DataError(
                     "A batch is a dict of tensors, so it cannot be unpacked like a tuple. Write "
@@ -139,11 +140,9 @@ def _make_batch(
 
 
 def _collate(batches: Sequence[TensorBatch], **_: object) -> TensorBatch:
-    """Refuse to stack batches. One alone only gains an axis, which some networks accept."""
-    if len(batches) > 1:
-        raise DataError(_BATCHED_TWICE)
+    """Stack batches with a warning. Some networks accept the further axis, so it is no error."""
     warnings.warn(_BATCHED_TWICE, stacklevel=2)
-    return type(batches[0])(default_collate([dict(batches[0])]))
+    return type(batches[0])(default_collate([dict(batch) for batch in batches]))
 
 
 default_collate_fn_map[TensorBatch] = _collate  # as the documentation of `default_collate` advises
