@@ -288,8 +288,7 @@ class StreamJoin:
         if not stream.warned and stream.state is not None:
             stream.warned = True
             log.warning(
-                "Secondary stream '%s' %s after iteration %d. Later outputs of '%s' are "
-                "dropped.",
+                "Secondary stream '%s' %s after iteration %d. Later outputs of '%s' are dropped.",
                 stream.name,
                 why,
                 stream.newest,

@@ -543,7 +543,7 @@ def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...]) -> No
         wanted = stage.indices if supports(stage, HasBoxIndices) else ()
         if wanted and max(wanted) >= boxes:
             raise ConfigError(
-                f"transforms.chain: {type(stage).__name__} selects box {max(wanted)}; an iteration "
+                f"transforms.chain: {type(stage).__name__} selects box {max(wanted)}; an output "
                 f"of source '{config.source.name}' has boxes 0 to {boxes - 1}."
             )
 
