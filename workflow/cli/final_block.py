@@ -46,15 +46,17 @@ SAMPLED_OUTPUTS = 64  # the newest ones, which show whether a run has several bo
 def print_summary(summary: Summary, folder: Path) -> None:
     """Print what happened in a run, what it learned and lost, and the commands to go on with."""
     warnings = _warning_lines(summary, folder)
-    losses = [line for line in warnings if LOSS_WARNING.match(line) and summary.get("restarts")]
+    lost_processes = [
+        line for line in warnings if LOSS_WARNING.match(line) and summary.get("restarts")
+    ]
     rows = [
         ("status", _status(summary) + unreached_limit(summary, folder)),
         *_training(summary),
         *_validation(summary),
         *_data(summary, _frame_noun(folder)),
         *_ensemble(summary),
-        *_faults(summary, losses),
-        *_warnings([line for line in warnings if line not in losses], folder),
+        *_faults(summary, lost_processes),
+        *_warnings([line for line in warnings if line not in lost_processes], folder),
         ("weights", _weights(summary, folder)),
         *next_commands(summary, folder),
     ]
@@ -191,7 +193,7 @@ def _ensemble(summary: Summary) -> Rows:
     yield "ensemble", text
 
 
-def _faults(summary: Summary, losses: list[str]) -> Rows:
+def _faults(summary: Summary, lost_processes: list[str]) -> Rows:
     nouns = {
         "restarts": "restart",
         "updates_skipped": "skipped update",
@@ -207,7 +209,7 @@ def _faults(summary: Summary, losses: list[str]) -> Rows:
         text = ", ".join(parts)
         if summary.get("restarts") and summary["status"] != "failed":
             text += "; the run recovered"
-        yield "faults", "\n".join([text, *losses[:MOST_LISTED]])
+        yield "faults", "\n".join([text, *lost_processes[:MOST_LISTED]])
 
 
 def _warning_lines(summary: Summary, folder: Path) -> list[str]:

@@ -40,9 +40,11 @@ def next_commands(summary: Mapping[str, Any], folder: Path) -> Iterator[tuple[st
 
 def unreached_limit(summary: Mapping[str, Any], folder: Path) -> str:
     """Return a further line for the status of a run whose data ended before `max_steps`."""
+    if summary["status"] != "ended":
+        return ""
     with suppress(ConfigError):  # the folder is damaged
         config = read_config(folder / "config.yaml")
-        if summary["status"] == "ended" and (missing := _steps_short(summary, config)):
+        if missing := _steps_short(summary, config):
             return (
                 f"\nlimits.max_steps={config.limits.max_steps} is only an upper limit; to reach "
                 f"it, set limits.steps_after_end={config.limits.steps_after_end + missing}"
