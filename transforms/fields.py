@@ -27,9 +27,9 @@ from workflow.protocols import Transform
 from workflow.transform_abilities import DeclaresDraws, supports
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
+from workflow.windows.division import Output
 from workflow.windows.period import ANY_INTERVAL, INTERVAL
 from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET, channel_range
-from workflow.windows.tracks import Output
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from workflow import scans
 from workflow.types import Array, FieldSummary, Frame, Unit
-from workflow.windows.tracks import MIN_FILL
+from workflow.windows.division import MIN_FILL
 
 NETCDF_FILL = 9.969209968386869e36
 LARGEST = float(np.finfo(np.float32).max)

@@ -11,7 +11,7 @@ import math
 import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate
 from typing import Any, NamedTuple, Protocol
@@ -66,6 +66,24 @@ class LocalSource:
     @staticmethod
     def fetch(sources: Sequence[LocalSource]) -> list[Mapping[str, Array]]:
         return [source.arrays for source in sources]
+
+
+@dataclass(frozen=True)
+class NoSource:
+    """The `Source` of a piece on its way to a process that receives the real one separately."""
+
+    spills = False
+    shard = None
+
+    def exists(self) -> bool:
+        return True
+
+    @staticmethod
+    def fetch(sources: Sequence[NoSource]) -> list[Mapping[str, Array]]:
+        raise AssertionError("a piece has not been given its source")
+
+
+NO_SOURCE = NoSource()
 
 
 class Piece(NamedTuple):
@@ -160,6 +178,20 @@ def pieces_in(arrays: Iterable[Any]) -> list[Piece]:
     """Return the distinct pieces of those arrays that are stored."""
     stored = (array for array in arrays if isinstance(array, StoredArray))
     return list({piece.id: piece for array in stored for piece in array.pieces}.values())
+
+
+def sources_of(arrays: Iterable[Any]) -> dict[str, Source]:
+    """Return the source of each piece of those arrays that are stored, by ID."""
+    return {piece.id: piece.source for piece in pieces_in(arrays)}
+
+
+def with_sources(array: Array, sources: Mapping[str, Source]) -> Array:
+    """Return an array whose pieces have these sources, by ID. Other pieces keep theirs."""
+    whole: object = array
+    if not isinstance(whole, StoredArray):
+        return array
+    pieces = (piece._replace(source=sources.get(piece.id, piece.source)) for piece in whole.pieces)
+    return replace(whole, pieces=tuple(pieces)).as_array()
 
 
 def is_intact(arrays: Iterable[Any]) -> bool:

@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from workflow.types import Array
-from workflow.windows.tracks import MIN_FILL
+from workflow.windows.division import MIN_FILL
 
 FIELDS = "transforms.fields:"
 SAME = 1e-6  # relative difference from a fill value

@@ -485,7 +485,7 @@ class BaseRun(ABC):
         handles += [r.node for r in self.ingest.readers.values()]
         handles += [p.node for p in self.ingest.stream_join.streams if p.node is not None]
         if (ordered := self.ingest.in_flight.ordered) is not None:
-            handles += ordered.actors.values()
+            handles += ordered.actors.started.values()
         here = socket.gethostname()  # a remote pid would name an unrelated local process
         return [h for h in handles if h.host == here]
 

@@ -21,7 +21,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest import packing
 from workflow.ingest.cursor import MakeReader
 from workflow.ingest.member_actor import MemberActor
-from workflow.ingest.partition import ShardGroups
+from workflow.ingest.partition import ShardGroups, WindowGroups
 from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.ingest.stream_join import SecondaryStream
 from workflow.ingest.transform_actor import TransformActor
@@ -75,11 +75,16 @@ class ActorFactory:
         self._folder = folder  # the run folder
         self.inline = isinstance(executor, InlineExecutor)
 
-    def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
-        return self._transform(name, TransformActor, make_reader=self.make_reader)
+    def transform(
+        self, name: str, windows: WindowGroups | None = None
+    ) -> tuple[ActorHandle, ActorFuture]:
+        return self._transform(name, TransformActor, windows=windows, make_reader=self.make_reader)
 
-    def member_transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
-        return self._transform(name, MemberActor, queue=self._config.source.stream.queue)
+    def member_transform(
+        self, name: str, windows: WindowGroups | None = None
+    ) -> tuple[ActorHandle, ActorFuture]:
+        queue = self._config.source.stream.queue
+        return self._transform(name, MemberActor, windows=windows, queue=queue)
 
     def _transform(
         self, name: str, kind: Callable[..., Any], **arguments: Any

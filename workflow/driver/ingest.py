@@ -35,17 +35,19 @@ def build_ingest(
     """
     config = plan.config
     count = _count_actors(plan, source, inline=inline)
+    ordered = _ordered_stages(driver, plan, actors.groups, actors=count)
+    windows = None if ordered is None else ordered.holders
     coordinator: Callable[..., IngestCoordinator]
     if isinstance(source, MemberSource) and source.stream is not None:
         coordinator = partial(
             MemberIngest,
-            start=actors.member_transform,
+            start=partial(actors.member_transform, windows=windows),
             merged=source.stream,
             source=config.source,
             inline=inline,
         )
     else:
-        coordinator = partial(IngestCoordinator, start=actors.transform)
+        coordinator = partial(IngestCoordinator, start=partial(actors.transform, windows=windows))
     return coordinator(
         driver,
         transforms=config.transforms.model_copy(update={"count": count}),
@@ -58,7 +60,7 @@ def build_ingest(
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),
         foreign=config.source.contact is not None,
-        ordered=_ordered_stages(driver, plan, actors.groups, actors=count),
+        ordered=ordered,
         stores_frames=stores_frames(plan),
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from workflow.errors import ConfigError, DataError
+from workflow.protocols import Assignment
 from workflow.types import Box
 
 BoxesByReader = dict[str, list[Box]]  # reader -> boxes, in order of their index
@@ -145,6 +146,27 @@ class Broadcast:
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> BoxesByReader:
         return {name: _by_index(boxes) for name in _empty_assignment(readers)}
+
+
+class Dealer:
+    """Applies a strategy and checks it. An assignment is reused while it cannot have changed."""
+
+    def __init__(self, strategy: Assignment) -> None:
+        self._strategy = strategy
+        self._repeats = type(strategy) in (SameHostFirst, Balanced, Slabs, Broadcast)
+        self._last: tuple[Sequence[Box], Mapping[str, str | None], BoxesByReader] | None = None
+
+    def deal(
+        self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
+    ) -> Mapping[str, Sequence[Box]]:
+        """Return each reader's boxes, in the order that the strategy gives them."""
+        if self._last is not None and self._last[0] is boxes and self._last[1] == readers:
+            return self._last[2]
+        assigned = self._strategy.deal(_by_index(boxes), readers, iteration=iteration)
+        check_assignment(assigned, boxes, self._strategy)
+        if self._repeats and isinstance(boxes, tuple):
+            self._last = boxes, dict(readers), {name: [*own] for name, own in assigned.items()}
+        return assigned
 
 
 def check_assignment(

@@ -283,6 +283,7 @@ class IngestCoordinator:
 
     def turn(self) -> None:
         """Give work to idle actors, as far as the prefetch limit allows."""
+        self.in_flight.turn()
         for reader in self.readers.values():
             if self.contact is not None and reader.may_open():
                 self._open(reader, self.contact)

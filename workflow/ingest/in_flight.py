@@ -13,9 +13,8 @@ streams are available. See `stream_join`.
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import pairwise, takewhile
@@ -36,11 +35,13 @@ from workflow.ingest.messages import (
     TransformResult,
 )
 from workflow.ingest.mover import FrameMover, Moves
-from workflow.ingest.ordered import OrderedResult, OrderedStages
+from workflow.ingest.ordered import OrderedStages
 from workflow.ingest.outcomes import BY_STREAM_JOIN, OutcomeLog
 from workflow.ingest.reconcile import ArrivalOrder, stream_generation
 from workflow.ingest.transform_actor import BY_CHOICE
+from workflow.ingest.window_jobs import OrderedResult
 from workflow.protocols import Assignment
+from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import ByteCounts, Ledger
 from workflow.types import Array, Box, Dropped, Key
@@ -98,6 +99,7 @@ class InFlight:
         has_spectra: Whether samples have radiation, which is summed between two outputs.
 
     Attributes:
+        groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
         ready: The finished iterations, oldest first, until replay takes them.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
@@ -132,10 +134,12 @@ class InFlight:
         self._ledger = ledger
         self._journal = journal
         self._assignment = assignment
+        self._dealer = assignments.Dealer(assignment)
         self._boxes_per_actor = transforms.boxes_per_actor
         self._prefetch = transforms.prefetch
-        self.groups = partition.ShardGroups.of(shards)
-        self.shards = self.groups.shards
+        servers = partition.ShardGroups.of(shards)
+        self.groups = servers if ordered is None else ordered.holders
+        self.shards = servers.shards
         self._held_out = partition.HeldOutSelector(held_out_every)
         self._foreign = foreign
         self.joins_streams = joins_streams
@@ -264,7 +268,7 @@ class InFlight:
 
     def assign(self, info: IterationInfo, readers: Hosts) -> InFlightIteration:
         """Assign the boxes of a new iteration to readers, and return its record."""
-        boxes = sorted(info.boxes, key=attrgetter("index"))
+        boxes = info.boxes
         iteration = InFlightIteration(
             stream=self.stream,
             number=info.number,
@@ -343,18 +347,17 @@ class InFlight:
         self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
     ) -> None:
         """Add boxes to the readers' assignments; drop those over transforms.boxes_per_actor."""
-        by_reader = self._assignment.deal(boxes, readers, iteration=iteration.number)
-        assignments.check_assignment(by_reader, boxes, self._assignment)
-        kept: set[int] = set()
+        by_reader = self._dealer.deal(boxes, readers, iteration=iteration.number)
+        limit = self._boxes_per_actor
         for reader, assigned in by_reader.items():
-            earlier = iteration.waiting.get(reader, [])
-            added = list(assigned)
-            if self._boxes_per_actor is not None:
-                added = added[: max(0, self._boxes_per_actor - len(earlier))]
+            earlier = iteration.waiting.get(reader, ())
+            added = assigned if limit is None else assigned[: max(0, limit - len(earlier))]
             if added:
-                iteration.waiting[reader] = sorted(earlier + added, key=attrgetter("index"))
-                kept.update(box.index for box in added)
-        excess = [box for box in boxes if box.index not in kept]
+                iteration.waiting[reader] = sorted([*earlier, *added], key=attrgetter("index"))
+        if limit is None:
+            return
+        kept = {box.index for own in iteration.waiting.values() for box in own}
+        excess = sorted((box for box in boxes if box.index not in kept), key=attrgetter("index"))
         iteration.ended.update(box.index for box in excess)
         self.outcomes.discarded(
             [Dropped(key=iteration.key(box), by=BY_CHOICE, reason=OVER_LIMIT) for box in excess]
@@ -409,13 +412,13 @@ class InFlight:
         iteration.bytes += ByteCounts(read=result.read_bytes)
 
         # A pack cannot be split, so one sample that another reader delivered rules out all of it.
-        made = [key.box for key in result.made]
+        made = result.made.boxes
         if made and iteration.ended.isdisjoint(made):
             iteration.ended.update(made)
-            iteration.add_samples(result, pack)
+            keys = iteration.add_samples(result, pack)
             iteration.description = result.description
             if self.ordered is None:  # otherwise they are frames, which the window may still drop
-                self.outcomes.transformed(result.made)
+                self.outcomes.transformed(keys)
 
         dropped = [item for item in result.dropped if item.key.box not in iteration.ended]
         iteration.ended.update(item.key.box for item in dropped)
@@ -565,8 +568,9 @@ class InFlight:
         packs = iteration.packs
         if self.ordered is not None:
             if iteration.windowed is None:
-                iteration.windowed = self._add_to_windows(self.ordered, iteration)
-            if iteration.windowed.pending_calls:
+                iteration.windowed = OrderedResult(iteration.frames(), self.release_finished)
+                self.ordered.add(iteration.windowed)
+            if not iteration.windowed.is_complete:
                 return
             packs = iteration.windowed.packs
         if not may_move or iteration.moves is not None:
@@ -583,37 +587,25 @@ class InFlight:
         if refusal := self._check.refusal(description, first=first):
             if self._resumed and not (self._has_compared or member):
                 raise ConfigError(f"{refusal}. Resume with data like that of the training.")
-            self.outcomes.refused(iteration.made, refusal, were_transformed=self.ordered is None)
-            iteration.made, iteration.packs, iteration.moments = [], [], {}
+            keys = [*iteration.made]
+            self.outcomes.refused(keys, refusal, were_transformed=self.ordered is None)
+            iteration.replace_samples([], [])
         self._has_compared = True
         iteration.description = None
 
-    def _add_to_windows(self, stages: OrderedStages, iteration: InFlightIteration) -> OrderedResult:
-        began = time.monotonic()
-        iteration.windows_before = stages.windows.snapshot()
-        try:
-            result = stages.apply(
-                iteration.packs,
-                iteration.shards,
-                held_out=bool(iteration.held_out),
-                done=self.release_finished,
-            )
-        except Exception:  # the run stops, and its checkpoint must not include this iteration
-            stages.windows.load_state(iteration.windows_before.state())
-            raise
-        self.compute_s += time.monotonic() - began
-        return result
+    def turn(self) -> None:
+        """Send the window actors what has accumulated for them."""
+        if self.ordered is not None:
+            self.ordered.turn()
 
     def _record_windowed(self, iteration: InFlightIteration, result: OrderedResult) -> None:
         """Replace the prepared frames of an iteration with samples, and record their outcomes."""
-        self.outcomes.transformed(result.made)
-        self.outcomes.dropped(result.dropped)
-        arrived = {*result.made, *(item.key for item in result.dropped)}
-        for key in sorted(set(iteration.made) - arrived):
+        frames = iteration.made
+        iteration.replace_samples(result.tables, result.packs)
+        self.outcomes.transformed(iteration.made)
+        self.outcomes.dropped(sorted(result.dropped, key=attrgetter("key")))
+        for key in frames - iteration.made - BoxSet(item.key for item in result.dropped):
             self.outcomes.lost(key, "run", "its frame was lost with the host that read it")
-        iteration.made = result.made
-        iteration.moments = result.moments
-        iteration.packs = result.packs
         iteration.bytes += ByteCounts(kept=result.kept_bytes)
         self.compute_s += result.compute_s
 
@@ -653,14 +645,13 @@ class InFlight:
         contract = self._check.contract
         return contract.including(self.ordered.windows.contract()) if self.ordered else contract
 
-    def windows_state(self) -> dict[str, Array]:
-        """Return the state of the time windows at `position`."""
+    def windows_state(self) -> Callable[[], Mapping[str, Array]]:
+        """Return a function that gives the state of the time windows at the present `position`."""
         if self.ordered is None:
-            return {}
+            return dict
         ahead = [*self.ready, *self.pending()]
-        if ahead and ahead[0].windows_before is not None:
-            return ahead[0].windows_before.state()
-        return self.ordered.windows.state()
+        windowed = ahead[0].windowed if ahead else None
+        return (windowed and windowed.before) or self.ordered.state()
 
     def resume(self, position: Mapping[str, Any], *, history: int) -> None:
         """Continue after a saved position, once the ledger is restored.

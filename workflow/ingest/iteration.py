@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
-from workflow.ingest.messages import BoxLayout, Pack, SampleResult, TransformRequest
+from workflow.ingest.messages import BoxLayout, Pack, TransformRequest, TransformResult
 from workflow.ingest.mover import Moves
-from workflow.ingest.ordered import OrderedResult
 from workflow.ingest.partition import ShardGroups
+from workflow.ingest.sample_table import SampleTable, boxes_in
+from workflow.ingest.window_jobs import OrderedResult, PreparedFrames
+from workflow.state.box_sets import BoxSet
 from workflow.state.ledger import ByteCounts
-from workflow.types import Array, Box, Key, Member
-from workflow.windows import TimeWindows
+from workflow.types import Box, Key, Member
+from workflow.windows.division import Outline
 
 
 class SecondaryFrames(NamedTuple):
@@ -37,16 +39,16 @@ class InFlightIteration:
     number: int
     time_s: float  # simulation time
     records: tuple[str, ...]  # available in the main stream
-    shards: dict[int, int]  # box index -> replay shard
+    shards: Mapping[int, int]  # box index -> replay shard
     bytes: ByteCounts  # running totals
     held_out: bool | None = None  # None until the secondary streams are matched
-    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> its pending boxes
+    waiting: dict[str, Sequence[Box]] = field(default_factory=dict)  # reader -> its pending boxes
     ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
     packs: list[Pack] = field(default_factory=list)
     first_keys: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
-    made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
-    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
-    fingerprints: dict[Key, int] = field(default_factory=dict)
+    made: BoxSet = field(default_factory=BoxSet)  # the boxes that gave a sample
+    tables: list[SampleTable] = field(default_factory=list)  # of those samples
+    outlines: list[Outline | None] = field(default_factory=list)  # of each call's frames
     copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
     secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
     assigned_at: float = field(default_factory=lambda: time.monotonic())
@@ -54,7 +56,6 @@ class InFlightIteration:
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it
     member: Member | None = None
-    windows_before: TimeWindows | None = None  # what a run that rereads it must start from
     windowed: OrderedResult | None = None  # once its frames have entered the time windows
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
@@ -76,12 +77,11 @@ class InFlightIteration:
     def request_for(self, reader: str, groups: ShardGroups) -> TransformRequest:
         """Return the request for a reader's pending boxes, of which there may be none."""
         boxes = self.waiting.get(reader, [])
-        shards = {box.index: self.shards[box.index] for box in boxes}
         return TransformRequest(
             iteration=self.number,
             boxes=BoxLayout(boxes),
-            shards=shards,
-            groups=groups.holding(shards.values()) or [0],
+            shards=self.shards,
+            groups=groups.groups_for((box.index for box in boxes), self.shards) or [0],
             held_out=bool(self.held_out),
             slots=math.ceil(len(boxes) * self.slots_per_box),
         )
@@ -98,15 +98,39 @@ class InFlightIteration:
                     needed -= boxes
         return references
 
-    def add_samples(self, result: SampleResult, pack: Pack) -> None:
-        """Add the samples of one call, in an order that does not depend on the readers' speed."""
-        self.made += result.made
-        self.moments |= result.moments
-        self.fingerprints |= result.fingerprints
-        place = bisect(self.first_keys, result.made[0])
-        self.first_keys.insert(place, result.made[0])
+    def add_samples(self, result: TransformResult, pack: Pack) -> BoxSet:
+        """Add the samples of one call, in an order that does not depend on the readers' speed.
+
+        Returns:
+            Their keys.
+        """
+        keys = BoxSet.of_iteration(self.stream, self.number, result.made.boxes)
+        self.made |= keys
+        self.tables.append(result.made)
+        self.outlines.append(result.outline)
+        first = Key(self.stream, self.number, result.made.boxes[0])
+        place = bisect(self.first_keys, first)
+        self.first_keys.insert(place, first)
         self.packs.insert(place, pack)
         self.bytes += ByteCounts(kept=result.kept_bytes)
+        return keys
+
+    def frames(self) -> PreparedFrames:
+        """Return what the readers have made, for a chain that has time windows."""
+        return PreparedFrames(
+            packs=self.packs,
+            boxes=boxes_in(self.tables),
+            outline=Outline.join(self.outlines),
+            shards=self.shards,
+            held_out=bool(self.held_out),
+        )
+
+    def replace_samples(self, tables: list[SampleTable], packs: list[Pack]) -> None:
+        """Put other samples, or none, in place of those that the readers have returned."""
+        self.made = BoxSet.of_iteration(self.stream, self.number, boxes_in(tables))
+        self.tables = tables
+        self.outlines = []
+        self.packs = packs
 
     def remove_reader(self, reader: str) -> list[Box]:
         """Remove a reader, and return its pending boxes that no other reader can deliver."""

@@ -90,6 +90,7 @@ class MemberIngest(IngestCoordinator):
 
     def turn(self) -> None:
         """Publish outputs as far as there is room, and give work to idle actors."""
+        self.in_flight.turn()
         for reader in self.readers.values():
             if self.contact is not None and reader.may_open():
                 self._call(reader, self._on_opened, "open", self.stream, self.contact)

@@ -8,7 +8,7 @@
     TransformActor.transform_copied      TransformRequest   TransformResult
     SecondaryStreamActor.poll                               PollResult
     SecondaryStreamActor.read_boxes      boxes              ReadResult
-    WindowActor.complete                 frames             SampleResult
+    WindowActor.process                  WindowRequest      WindowReply
     MemberActor.exchange                 MemberRequest      MemberResult
 
 Samples and frames are further results of these calls, and bypass the driver; see `packing`. Most
@@ -24,14 +24,17 @@ from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.contract import DataContract
-from workflow.types import Array, Box, Dropped, Frame, Key, Member, Sample, StreamState
+from workflow.ingest.sample_table import SampleTable
+from workflow.stored import Source
+from workflow.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
+from workflow.windows.division import Findings, Outline
 
 if TYPE_CHECKING:
     from workflow.ensemble.feeds import MakeFeed, Output
     from workflow.protocols import Assignment
 
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
-Pack = Mapping[int, Any]  # the same in the driver, by group: a list, or a reference to one
+Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
 DECODED_LAYOUTS = 32  # more than the iterations by which readers can be apart
 
@@ -117,18 +120,24 @@ class ReadResult:
     events: Sequence[JournalEvent] = ()  # of the plasma preview
 
 
+class DetachedPieces(NamedTuple):
+    """The IDs of the pieces that the lists of a call have without a source; see `packing`."""
+
+    boxes: Sequence[Mapping[str, int]]  # by list: each piece, and the first box that has it
+    slots: Sequence[Sequence[str]]  # the pieces in each slot
+    repeated: Sequence[str]  # those of them that the driver may have already
+
+
 @dataclass(kw_only=True)
 class SampleResult:
     """The outcome of applying the chain to some frames."""
 
-    made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
+    made: SampleTable = field(default_factory=SampleTable)  # the boxes that gave a sample
     dropped: list[Dropped] = field(default_factory=list)
-    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)  # of training samples
-    fingerprints: dict[Key, int] = field(default_factory=dict)  # of the frames that were read
     kept_bytes: int = 0  # the size of the samples
     compute_s: float = 0.0
     groups: Sequence[int] = (0,)  # the replay server that each list of samples is for
-    stored: Packs | None = None  # the samples themselves, if their arrays are in slots
+    detached: DetachedPieces | None = None  # if any sample has stored arrays
 
 
 @dataclass(kw_only=True)
@@ -140,6 +149,39 @@ class TransformResult(ReadResult, SampleResult):
     next_poll: PollResult | None = None  # what it found
     description: DataContract | None = None  # of the first frame
     fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
+    outline: Outline | None = None  # of the frames, if several actors hold their time windows
+
+
+# ---------------------------------------------------------------- time windows
+
+
+@dataclass(kw_only=True)
+class WindowOrder:
+    """What a window actor is to do with its frames of one iteration; see `TransformRequest`."""
+
+    shards: Mapping[int, int]
+    groups: Sequence[int]
+    held_out: bool
+    slots: int
+
+
+@dataclass(kw_only=True)
+class WindowRequest:
+    """The work of one call to a window actor."""
+
+    orders: Sequence[WindowOrder]  # in the order of the stream
+    sources: Mapping[str, Source]  # of the pieces of its frames and tracks, by ID
+    tracks: bytes = b""  # encoded; none if the frames have passed through their windows already
+
+
+@dataclass(kw_only=True)
+class WindowReply:
+    """The outcome of a `WindowRequest`. Without tracks in that, it has only `results`."""
+
+    results: list[SampleResult]  # one for each order
+    tracks: bytes = b""  # after the last
+    pieces: Sequence[str] = ()  # the IDs of those that the tracks lack a source for
+    findings: Findings | None = None
 
 
 # ---------------------------------------------------------------- ensembles

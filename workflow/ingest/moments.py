@@ -18,67 +18,70 @@ Layout = tuple[tuple[str, str, tuple[int, ...]], ...]  # the name, type and shap
 FEW = 16  # up to so many samples are merged one by one
 
 
-class PackedMoments(Moments):
-    """Moments as one record of bytes. A dozen small arrays take far longer to pickle."""
+class PackedMoments:
+    """The moments of samples as a record of bytes each. Small arrays take far longer to pickle."""
 
-    def __init__(self, layout: Layout, record: bytes) -> None:
+    def __init__(self, layout: Layout, records: bytes) -> None:
         self.layout = layout
-        self.record = record
+        self.records = records
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return PackedMoments, (self.layout, self.record)
-
-    def __getitem__(self, name: str) -> Array:
-        return self.unpacked()[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return (name for name, _, _ in self.layout)
+        return PackedMoments, (self.layout, self.records)
 
     def __len__(self) -> int:
-        return len(self.layout)
+        return len(self.records) // _record_type(self.layout).itemsize
 
-    def unpacked(self) -> dict[str, Array]:
-        """Return the arrays by name."""
-        stacked = _columns(self.layout, self.record)
-        return {name: np.array(column[0]) for name, column in stacked.items()}
+    def __iter__(self) -> Iterator[Moments]:
+        columns = self.columns().items()
+        return ({name: np.array(values[i]) for name, values in columns} for i in range(len(self)))
 
-
-def packed(moments: Moments) -> Moments:
-    """Return `PackedMoments`, or the argument if it has anything but numeric arrays."""
-    if isinstance(moments, PackedMoments) or not moments:
-        return moments
-    arrays = moments.values()
-    if not all(type(a) is np.ndarray and a.size and a.dtype.kind in "biuf" for a in arrays):
-        return moments
-    layout = tuple((name, array.dtype.str, array.shape) for name, array in moments.items())
-    return PackedMoments(_shared(layout), b"".join(array.tobytes() for array in arrays))
+    def columns(self) -> dict[str, Array]:
+        """Return each array of the moments, with the samples along a new first axis."""
+        table = np.frombuffer(self.records, _record_type(self.layout))
+        return {name: np.ascontiguousarray(table[name]) for name, _, _ in self.layout}
 
 
-def merge_all(normaliser: Normaliser, old: Moments, new: Sequence[Moments]) -> Moments:
+SampleMoments = Sequence[Moments] | PackedMoments  # one entry per sample
+
+
+def packed(samples: SampleMoments) -> SampleMoments:
+    """Return `PackedMoments`, or the argument unless all samples have the same numeric arrays."""
+    if isinstance(samples, PackedMoments):
+        return samples
+    arrays = [array for moments in samples for array in moments.values()]
+    if not arrays or not all(map(_is_numeric, arrays)):
+        return samples
+    layouts = {tuple((name, a.dtype.str, a.shape) for name, a in one.items()) for one in samples}
+    if len(layouts) > 1:
+        return samples
+    return PackedMoments(_shared(layouts.pop()), b"".join(array.tobytes() for array in arrays))
+
+
+def joined(parts: Sequence[SampleMoments], order: Sequence[int]) -> SampleMoments:
+    """Concatenate the parts, and return the entries at the positions in `order`."""
+    tables = [part for part in parts if isinstance(part, PackedMoments)]
+    if tables and len(tables) == len(parts) and all(t.layout == tables[0].layout for t in tables):
+        records = np.frombuffer(b"".join(table.records for table in tables), np.uint8)
+        return PackedMoments(tables[0].layout, records.reshape(len(order), -1)[order].tobytes())
+    entries = [moments for part in parts for moments in part]
+    return [entries[position] for position in order]
+
+
+def merge_all(normaliser: Normaliser, old: Moments, new: SampleMoments) -> Moments:
     """Merge the moments of samples into `old`. The result depends only on them and their order."""
     if len(new) > FEW and supports(normaliser, MergesStacked):
-        stacked = _stacked(new)
-        merged = normaliser.merge_stacked(old, stacked) if stacked else None
-        if merged is not None:
-            return merged
+        table = packed(new)
+        if isinstance(table, PackedMoments):
+            merged = normaliser.merge_stacked(old, table.columns())
+            if merged is not None:
+                return merged
     for one in new:
-        old = normaliser.merge(old, one.unpacked() if isinstance(one, PackedMoments) else one)
+        old = normaliser.merge(old, one)
     return old
 
 
-def _stacked(samples: Sequence[Moments]) -> dict[str, Array]:
-    """Stack each array of the samples' moments. Return {} unless all have the same layout."""
-    records = [one for one in map(packed, samples) if isinstance(one, PackedMoments)]
-    layouts = {id(one.layout): one.layout for one in records}
-    if len(records) < len(samples) or len(set(layouts.values())) > 1:
-        return {}
-    columns = _columns(records[0].layout, b"".join(one.record for one in records))
-    return {name: np.ascontiguousarray(column) for name, column in columns.items()}
-
-
-def _columns(layout: Layout, records: bytes) -> dict[str, Array]:
-    table = np.frombuffer(records, _record_type(layout))
-    return {name: table[name] for name, _, _ in layout}
+def _is_numeric(array: object) -> bool:
+    return type(array) is np.ndarray and array.size > 0 and array.dtype.kind in "biuf"
 
 
 @lru_cache(16)

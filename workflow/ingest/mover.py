@@ -8,14 +8,15 @@ holds. If a move fails twice, its frames stay where they are.
 
 from __future__ import annotations
 
-import itertools
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError
+from workflow.ingest.detached import DetachedList
 from workflow.ingest.messages import Pack
 from workflow.ingest.partition import ShardGroups
 from workflow.runtime.dispatcher import DriverContext
@@ -48,18 +49,15 @@ class FrameMover:
         """Move the frames of an iteration that no earlier one has claimed.
 
         Args:
-            packs: Its lists of samples, or references to lists without stored frames.
+            packs: Its lists of samples.
             shards: The replay shard of each box, by index.
             done: Called when the last move has ended, unless there was none.
         """
-        lists = [
-            samples for pack in packs for samples in pack.values() if isinstance(samples, list)
-        ]
         targets: dict[Source, int] = {}
-        for sample in itertools.chain.from_iterable(lists):
-            for piece in stored.pieces_in(sample.arrays.values()):
-                if piece.source.shard is None:
-                    targets.setdefault(piece.source, shards[sample.box.index])
+        for entry in (entry for pack in packs for entry in pack.values()):
+            for source, box in _sources_and_boxes(entry):
+                if source.shard is None and source not in targets:
+                    targets[source] = shards[box]
         by_group: dict[int, list[Source]] = defaultdict(list)
         for source, shard in targets.items():
             by_group[self._groups.group_of[shard]].append(source)
@@ -86,3 +84,13 @@ class FrameMover:
         if call is not None:
             moves.pending += 1
             self._driver.dispatcher.expect(call, ended, failed, within_s=self._driver.patience_s)
+
+
+def _sources_and_boxes(entry: Any) -> Iterator[tuple[Source, int]]:
+    """Yield the sources of a list of samples, each with a box. A plain reference has none."""
+    if isinstance(entry, DetachedList):
+        yield from ((entry.sources[piece], box) for piece, box in entry.boxes.items())
+    elif isinstance(entry, list):
+        for sample in entry:
+            pieces = stored.pieces_in(sample.arrays.values())
+            yield from ((piece.source, sample.box.index) for piece in pieces)

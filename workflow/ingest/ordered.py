@@ -1,49 +1,39 @@
 """Apply the stages that need all frames in stream order: a time window and those after it.
 
-The driver keeps the windows, so they do not depend on which actor read a box, survive the loss of
-any actor, and are part of every checkpoint. Of large frames it has only references; if later stages
-need their values, window actors apply them.
+The windows do not depend on which actor read a box, survive the loss of any actor, and are part of
+every checkpoint. With many readers and boxes, window actors form them; see `divided_windows`.
+
+The driver adds the frames itself if they are few, and for the rare iteration in which one box
+affects the others. Of large frames it has only references. If later stages need their values,
+window actors apply them.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from operator import attrgetter
 
 from workflow import stored
-from workflow.errors import BillowError, NodeLost, PayloadLost
+from workflow.errors import PayloadLost
 from workflow.ingest import chain as chains
-from workflow.ingest import packing
-from workflow.ingest.messages import Pack, SampleResult
-from workflow.ingest.partition import ShardGroups
-from workflow.ingest.window_actor import WindowActor
+from workflow.ingest.detached import fetch_list
+from workflow.ingest.divided_windows import DividedWindows, WindowState
+from workflow.ingest.messages import Pack, SampleResult, WindowOrder, WindowRequest
+from workflow.ingest.partition import ShardGroups, WindowGroups
+from workflow.ingest.sample_table import Row, SampleTable
+from workflow.ingest.window_jobs import OrderedResult, PreparedFrames, WindowActors, WindowJob
 from workflow.protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.types import Dropped, Frame, Sample
 
-
-@dataclass(kw_only=True)
-class OrderedResult(SampleResult):
-    """The samples of one iteration. Its `compute_s` counts only the time in window actors."""
-
-    packs: list[Pack] = field(default_factory=list)
-    pending_calls: int = 0  # to window actors
-
-
-@dataclass(frozen=True, eq=False, kw_only=True)
-class _Job:
-    """The frames of an iteration that one window actor completes."""
-
-    actor: int
-    frames: list[Frame]
-    groups: Mapping[int, int]  # box index -> replay server
-    held_out: bool
-    result: OrderedResult  # of the whole iteration
-    done: Callable[[], None]
+# Below either, the calls to window actors cost the driver more than the frames do.
+FEWEST_READERS = 4
+FEWEST_FRAMES = 8  # of the first iteration that has any
 
 
 class OrderedStages:
@@ -55,13 +45,14 @@ class OrderedStages:
         normaliser: Measures the training samples, if given.
         seed: The seed of the run.
         groups: The replay shards.
-        actors: Largest number of window actors. They start when they are first needed.
-        timeout_s: Timeout for each of their calls.
+        actors: Largest number of window actors, which is that of the readers.
+        timeout_s: Timeout for their work on one iteration.
         no_masks: Why frames with invalid cells must be dropped, or "" if they can be masked.
 
     Attributes:
-        windows: The time windows of the run.
-        actors: The window actors that have started, by index.
+        windows: The time windows of the run. Their tracks may be with the actors.
+        holders: How readers are to divide their frames into lists.
+        actors: The window actors.
     """
 
     def __init__(
@@ -76,81 +67,97 @@ class OrderedStages:
         timeout_s: float,
         no_masks: str = "",
     ) -> None:
-        self._driver = driver
         self._executor = driver.executor
         self._normaliser = normaliser
         self._seed = seed
-        self._groups = groups
+        self._servers = groups
         self._max_actors = actors
-        self._timeout_s = timeout_s
-        self._initial_chain = chain  # for the actors; the copy below accumulates state
-        self._chain = copy.deepcopy(tuple(chain))
+        self._chain = copy.deepcopy(tuple(chain))  # it accumulates state
         self._stacks_first = chains.stacks_first(self._chain)
         windows = chains.time_windows(self._chain)
         assert windows is not None
         windows.no_masks = no_masks
         self.windows = windows
-        self.actors: dict[int, ActorHandle] = {}
-        self._pending_jobs = 0
+        may_divide = self._stacks_first and actors >= FEWEST_READERS
+        self.holders = WindowGroups(actors if may_divide else 1)
+        self._divides: bool | None = None if may_divide else False  # None until there are frames
+        arguments = {"chain": chain, "normaliser": normaliser, "seed": seed, "servers": groups}
+        self.actors = WindowActors(driver, arguments, timeout_s=timeout_s)
+        self._divided = DividedWindows(
+            driver.executor,
+            windows,
+            self.actors,
+            holders=self.holders,
+            servers=groups,
+            makes_arrays=bool(chains.after_window(self._chain)),
+            on_idle=self._advance,
+        )
+        self._waiting: deque[OrderedResult] = deque()  # for the tracks to return
 
-    def apply(
-        self,
-        packs: Sequence[Pack],
-        shards: Mapping[int, int],
-        *,
-        held_out: bool,
-        done: Callable[[], None],
-    ) -> OrderedResult:
-        """Process the next iteration of the stream.
+    def add(self, result: OrderedResult) -> None:
+        """Start on the frames of the next iteration. The result may be complete at once."""
+        frames = len(result.frames.boxes)
+        if self._divides is None and frames:
+            self._divides = frames >= FEWEST_FRAMES
+        self._waiting.append(result)
+        if len(self._waiting) == 1:
+            self._advance()
 
-        Args:
-            packs: The results of the transform actors. The last list of each holds the frames.
-            shards: The replay shard of each box, by index.
-            held_out: Whether the iteration is for validation.
-            done: Called after each of the result's `pending_calls`.
+    def turn(self) -> None:
+        """Send the iterations that have accumulated to the actors."""
+        self._divided.turn()
 
-        Returns:
-            The result, which is complete once it has no `pending_calls`. A frame that was lost with
-            its machine is neither made nor dropped.
-        """
-        frames = [frame for pack in packs for frame in self._fetch(pack[max(pack)])]
-        groups = {box: self._groups.group_of[shard] for box, shard in shards.items()}
-        by_group: dict[int, list[Sample]] = {}
-        by_actor: dict[int, list[Frame]] = {}
-        result = OrderedResult()
-        self.windows.held_out = held_out
-        for frame in sorted(frames, key=lambda frame: frame.key):
+    def state(self) -> WindowState:
+        """Return the state of the time windows, at a time when all results are complete."""
+        return self._divided.state()
+
+    def _advance(self) -> None:
+        while self._waiting:
+            if self._divides and self._divided.offer(self._waiting[0]):
+                self._waiting.popleft()
+            elif self._divided.recall():
+                self._add_singly(self._waiting.popleft())  # after an error it stays incomplete
+            else:
+                return
+
+    def _add_singly(self, result: OrderedResult) -> None:
+        """Add each frame to its window, and complete it here or in a window actor."""
+        began = time.monotonic()
+        result.before = self.state()
+        prepared = result.frames
+        self.windows.held_out = prepared.held_out
+        own = SampleResult()
+        rows = []
+        by_group: dict[int, list[Sample]] = defaultdict(list)
+        by_actor: dict[int, list[Frame]] = defaultdict(list)
+        for frame in self._fetch(prepared):
             made = self._finish(frame)
             if isinstance(made, Frame):
-                by_actor.setdefault(made.box.index % self._max_actors, []).append(made)
+                by_actor[made.box.index % self._max_actors].append(made)
             elif isinstance(made, Dropped):
-                result.dropped.append(made)
+                own.dropped.append(made)
             else:
-                result.made.append(made.key)
-                result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
-                if self._normaliser is not None and not held_out:
-                    result.moments[made.key] = chains.measure(self._chain, self._normaliser, made)
-                by_group.setdefault(groups[made.box.index], []).append(made)
-        if result.made:
-            result.packs.append(self._pack(by_group))
-        result.pending_calls = len(by_actor)
-        for actor, own in by_actor.items():
-            job = _Job(
-                actor=actor,
-                frames=own,
-                groups={frame.box.index: groups[frame.box.index] for frame in own},
-                held_out=held_out,
-                result=result,
-                done=done,
-            )
-            self._send(job)
-        return result
+                moments = None
+                if self._normaliser is not None and not prepared.held_out:
+                    moments = chains.measure(self._chain, self._normaliser, made)
+                rows.append(Row(made.box.index, frame.fingerprint, moments))
+                own.kept_bytes += sum(array.nbytes for array in made.arrays.values())
+                by_group[self._servers.group_for(made.box.index, prepared.shards)].append(made)
+        own.made = SampleTable.of(rows)
+        own.compute_s = time.monotonic() - began
+        result.add(own, self._pack(by_group))
+        if by_actor:
+            jobs = [self._job(result, actor, frames) for actor, frames in by_actor.items()]
+            self.actors.run(jobs, partial(_mark_complete, result))
+        else:
+            result.is_complete = True
 
-    def _fetch(self, payload: Any) -> list[Frame]:
-        try:
-            return list(self._executor.fetch(payload))
-        except PayloadLost:
-            return []
+    def _fetch(self, prepared: PreparedFrames) -> list[Frame]:
+        frames = []
+        for entry in (entry for pack in prepared.packs for entry in pack.values()):
+            with suppress(PayloadLost):
+                frames += fetch_list(self._executor, entry)
+        return sorted(frames, key=attrgetter("key"))
 
     def _finish(self, frame: Frame) -> Sample | Frame | Dropped:
         """Add a frame to its window. Return the sample, or a frame for a window actor."""
@@ -160,7 +167,7 @@ class OrderedStages:
         if isinstance(windowed, Dropped):
             return windowed
         # Once there are actors, they hold the state of the later stages.
-        if self.actors or self._needs_values(windowed):
+        if self._divides or self.actors.started or self._needs_values(windowed):
             return windowed
         return chains.complete(self._chain, windowed, seed=self._seed)
 
@@ -172,67 +179,22 @@ class OrderedStages:
     def _pack(self, by_group: Mapping[int, list[Sample]]) -> Pack:
         """Return the lists themselves if they refer to stored frames, or else references."""
         if any(stored.any_stored(one.arrays) for samples in by_group.values() for one in samples):
-            return by_group
+            return dict(by_group)
         return {group: self._executor.keep(samples) for group, samples in by_group.items()}
 
-    # ------------------------------------------------------------ window actors
-
-    def _send(self, job: _Job) -> None:
-        if job.actor not in self.actors:
-            self._start(job.actor)
-        call = self._executor.call(
-            self.actors[job.actor],
-            "complete",
-            job.frames,
-            job.groups,
-            job.held_out,
-            payloads=len(set(job.groups.values())) + len(job.frames),
+    def _job(self, result: OrderedResult, actor: int, frames: list[Frame]) -> WindowJob:
+        shards = result.frames.shards
+        sources = stored.sources_of(array for frame in frames for array in frame.arrays.values())
+        order = WindowOrder(
+            shards=shards,
+            groups=self._servers.groups_for((frame.box.index for frame in frames), shards),
+            held_out=result.frames.held_out,
+            slots=len(frames) if sources else 0,
         )
-        self._pending_jobs += 1
-        self._driver.dispatcher.expect(
-            call,
-            partial(self._on_completed, job, call),
-            partial(self._on_failed, job, call.node),
-            within_s=self._timeout_s * self._pending_jobs,  # it may have to wait for the others
-        )
+        request = WindowRequest(orders=[order], sources=sources)
+        return WindowJob(actor=actor, request=request, lists=[[frames]], results=[result])
 
-    def _start(self, index: int) -> None:
-        arguments = {
-            "chain": self._initial_chain,
-            "normaliser": self._normaliser,
-            "seed": self._seed,
-        }
-        node, call = self._executor.start(f"window-{index}", "window", WindowActor, arguments)
-        self.actors[index] = node
 
-        def started(process: ProcessInfo) -> None:
-            node.pid = process.pid
-            node.host = process.host
-
-        self._driver.dispatcher.expect(call, started, lambda error: None)  # its first job fails too
-
-    def _on_completed(self, job: _Job, call: ActorFuture, part: SampleResult) -> None:
-        result = job.result
-        if part.made:
-            pack = packing.unpack(self._executor, part, call.payloads, job.frames)
-            result.packs.append(pack)
-        result.made = sorted([*result.made, *part.made])
-        result.dropped += part.dropped
-        result.moments |= part.moments
-        result.kept_bytes += part.kept_bytes
-        result.compute_s += part.compute_s
-        result.pending_calls -= 1
-        self._pending_jobs -= 1
-        job.done()
-
-    def _on_failed(self, job: _Job, node: ActorHandle, error: BillowError) -> None:
-        """Repeat a job on a replacement of its actor. The frames are still in the store."""
-        self._pending_jobs -= 1
-        if not isinstance(error, NodeLost):
-            raise error
-        if self.actors[job.actor] is node:  # no other job has replaced it yet
-            self._executor.kill(node)
-            self._driver.journal.write("transform/lost", node=node.name, why=str(error))
-            self._driver.restarts.note(node.name, str(error))
-            self._start(job.actor)
-        self._send(job)
+def _mark_complete(result: OrderedResult) -> None:
+    result.is_complete = True
+    result.done()

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from workflow.ingest.transform_actor import BY_CHOICE
+from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
 from workflow.types import EMPTY_SPECIES, Dropped, Key
@@ -34,7 +35,7 @@ class OutcomeLog:
         self.unusable = 0
         self._warned: set[tuple[str, str]] = set()
 
-    def transformed(self, keys: Sequence[Key]) -> None:
+    def transformed(self, keys: BoxSet) -> None:
         """Record that boxes were read and gave samples."""
         self._ledger.sampled(keys)
         self.received += len(keys)

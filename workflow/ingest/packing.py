@@ -1,11 +1,11 @@
 """Pass the samples or frames of one call from an actor to the driver.
 
-Small ones travel in one list per replay server. The last list also takes validation samples, and
-frames for the time window.
+Samples travel in one list per replay server, and frames in one per holder of time windows. The last
+list takes validation samples. The driver passes the lists on unopened.
 
-The arrays of large ones become objects of their own ("slots"), and the driver receives only their
-descriptions; see `workflow.stored`. Slots are return values of the call, so that they outlive the
-actor. The driver therefore has to choose their number before it knows the result.
+The arrays of large ones become objects of their own ("slots"), and the lists have only their
+descriptions; see `detached`. Slots are return values of the call, so that they outlive the actor.
+The driver therefore has to choose their number before it knows the result.
 
 An array that tends to repeat, such as a mesh, has a slot of its own and its digest as its ID. If
 the driver has that piece already, it releases the new copy.
@@ -14,17 +14,19 @@ the driver has that piece already, it releases the new copy.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 from workflow import stored
 from workflow.digests import digest_of
 from workflow.ingest import chain as chains
-from workflow.ingest.messages import Pack, Packs, SampleResult
+from workflow.ingest.detached import DetachedList, attached
+from workflow.ingest.messages import DetachedPieces, Pack, Packs, SampleResult
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
-from workflow.stored import StoredArray
+from workflow.stored import NO_SOURCE, Source, StoredArray
 from workflow.transform_abilities import RepeatsArrays, supports
 from workflow.types import Array, Frame, Sample
 
@@ -59,21 +61,11 @@ def slots_for(boxes: int, size: int) -> int:
     return min(boxes, size // stored.LARGE_BYTES)
 
 
-@dataclass(frozen=True)
-class _InSlot:
-    """The source of a piece on its way to the driver, which replaces it with the slot's object."""
+class _Slot(NamedTuple):
+    """One further result of a call."""
 
-    index: int
+    arrays: dict[str, Array]  # by the ID of their piece
     repeats: bool = False
-    spills = False
-    shard = None
-
-    def exists(self) -> bool:
-        return True
-
-    @staticmethod
-    def fetch(sources: Sequence[_InSlot]) -> list[Mapping[str, Array]]:
-        raise AssertionError("the result of a call was not unpacked")
 
 
 def pack(
@@ -82,31 +74,39 @@ def pack(
     slots: int,
     measured: Callable[[str, Array], bool] = lambda name, array: False,
     repeated: Sequence[str] = (),
+    given: Collection[str] = (),
 ) -> tuple[Any, ...]:
     """Return the values of a call: `result`, one value per pack and one per slot.
 
     Args:
-        result: The call's metadata. If slots are used, the packs go into its `stored`.
+        result: The call's metadata, whose `detached` is set.
         packs: Samples or frames, some of whose arrays may be stored already.
         slots: Number of objects that the driver expects.
         measured: Whether to attach channel moments to the array of this name.
         repeated: The chain's `repeated_arrays`. They take the slots that the items leave.
+        given: The IDs of the pieces whose sources the driver has.
     """
+    if given:
+        without_sources = dict.fromkeys(given, NO_SOURCE)
+        packs = [attached(group, without_sources) for group in packs]
     items = [item for group in packs for item in group]
     used = _slots_to_use(items, slots)
-    if not used:
+    if not (used or given):
         return (result, *packs, *[None] * slots)
-    objects: list[dict[str, Array]] = [{} for _ in range(slots)]
-    sources = [_InSlot(index) for index in range(used)]
-    # Consecutive items share a slot, and the slots hold equally many.
-    places = (sources[i * used // len(items)] for i in range(len(items)))
-    spare = (_InSlot(index, repeats=True) for index in range(used, slots))
-    own = dict(zip(repeated, spare, strict=False))
-    result.stored = [
-        [_move_to_slot(item, next(places), own, objects, measured) for item in group]
-        for group in packs
-    ]
-    return (result, *[None] * len(packs), *(arrays or None for arrays in objects))
+    objects = [_Slot({}, repeats=index >= used) for index in range(slots)]
+    if used:
+        # Consecutive items share a slot, and the slots hold equally many.
+        places = (objects[i * used // len(items)] for i in range(len(items)))
+        own = dict(zip(repeated, objects[used:], strict=False))
+        packs = [
+            [_move_to_slot(item, next(places), own, measured) for item in group] for group in packs
+        ]
+    result.detached = DetachedPieces(
+        boxes=[*map(_first_boxes, packs)],
+        slots=[[*slot.arrays] for slot in objects],
+        repeated=[piece for slot in objects if slot.repeats for piece in slot.arrays],
+    )
+    return (result, *packs, *(slot.arrays or None for slot in objects))
 
 
 def _slots_to_use(items: Sequence[Sample | Frame], slots: int) -> int:
@@ -115,8 +115,8 @@ def _slots_to_use(items: Sequence[Sample | Frame], slots: int) -> int:
     used = min(slots, slots_for(len(items), size))
     if used and (isinstance(items[0], Frame) or size >= len(items) * stored.LARGE_BYTES):
         return used
-    if any(stored.any_stored(item.arrays) for item in items):
-        return max(1, used)  # the driver must see all references
+    if slots and any(stored.any_stored(item.arrays) for item in items):
+        return max(1, used)  # or each batch would carry the values of its local pieces
     return 0
 
 
@@ -129,9 +129,8 @@ def _is_new(array: Array | StoredArray) -> bool:
 
 def _move_to_slot(
     item: Sample | Frame,
-    common: _InSlot,
-    own: Mapping[str, _InSlot],
-    objects: Sequence[dict[str, Array]],
+    common: _Slot,
+    own: Mapping[str, _Slot],
     measured: Callable[[str, Array], bool],
 ) -> Sample | Frame:
     """Move an item's local arrays into their `own` or the `common` slot, and describe it."""
@@ -149,21 +148,31 @@ def _move_to_slot(
                 pieces.append(piece)
                 continue
             values = piece.source.arrays[piece.id]
-            objects[slot.index][piece.id] = values
+            slot.arrays[piece.id] = values
             moments = piece.moments
             if not moments and measured(name, values):
                 moments = stored.channel_moments(values).tobytes()
-            pieces.append(piece._replace(source=slot, moments=moments))
+            pieces.append(piece._replace(source=NO_SOURCE, moments=moments))
         arrays[name] = replace(whole, pieces=tuple(pieces))
     return replace(item, arrays=arrays)
+
+
+def _first_boxes(items: Sequence[Sample | Frame]) -> dict[str, int]:
+    """Return the first box that has each piece without a source."""
+    boxes: dict[str, int] = {}
+    for item in items:
+        for piece in stored.pieces_in(item.arrays.values()):
+            if isinstance(piece.source, stored.NoSource):
+                boxes.setdefault(piece.id, item.box.index)
+    return boxes
 
 
 def unpack(
     executor: Executor,
     result: SampleResult,
     payloads: Sequence[Any],
-    given: Sequence[Frame] = (),
-    known: dict[str, stored.Source] | None = None,
+    given: Mapping[str, Source] = MappingProxyType({}),
+    known: dict[str, Source] | None = None,
 ) -> Pack:
     """Invert `pack` in the driver.
 
@@ -171,45 +180,29 @@ def unpack(
         executor: Turns the slots into sources that any actor can read.
         result: The first value of the call.
         payloads: References to its other values.
-        given: The frames that the actor received. Their pieces get the driver's own sources back,
-            so that all samples follow when one of these is moved.
+        given: The sources that the actor received, by piece ID. The lists get these same objects,
+            so that all samples follow when one of them is moved.
         known: The sources of the latest repeated pieces, by ID. It is updated.
 
     Returns:
-        By group, a list of items whose large arrays are stored, or a reference to a list.
+        By group, a reference to a list, or a `DetachedList`.
     """
-    if result.stored is None:
-        return dict(zip(result.groups, payloads, strict=False))
-    packs = len(result.groups)
-    slot_sources: dict[int, stored.Source] = {}
-    given_sources = {
-        piece.id: piece.source
-        for frame in given
-        for piece in stored.pieces_in(frame.arrays.values())
-    }
-
-    def bind_piece(piece: stored.Piece) -> stored.Piece:
-        if not isinstance(piece.source, _InSlot):
-            return piece._replace(source=given_sources.get(piece.id, piece.source))
-        index = piece.source.index
-        if index not in slot_sources:
-            slot_sources[index] = executor.share(payloads[packs + index])
-        if piece.source.repeats and known is not None:
-            return piece._replace(source=_first_copy(known, piece.id, slot_sources[index]))
-        return piece._replace(source=slot_sources[index])
-
-    def bind(item: Sample | Frame) -> Sample | Frame:
-        arrays: dict[str, Any] = dict(item.arrays)
-        for name, array in arrays.items():
-            if isinstance(array, StoredArray):
-                arrays[name] = replace(array, pieces=tuple(map(bind_piece, array.pieces)))
-        return replace(item, arrays=arrays)
-
-    lists = zip(result.groups, result.stored, strict=True)
-    return {group: [bind(item) for item in items] for group, items in lists}
+    lists = dict(zip(result.groups, payloads, strict=False))
+    if result.detached is None:
+        return lists
+    new: dict[str, Source] = {}
+    for pieces, payload in zip(result.detached.slots, payloads[len(lists) :], strict=False):
+        if pieces:
+            new |= dict.fromkeys(pieces, executor.share(payload))
+    if known is not None:
+        new |= {piece: _first_copy(known, piece, new[piece]) for piece in result.detached.repeated}
+    for group, boxes in zip(result.groups, result.detached.boxes, strict=True):
+        sources = {piece: new.get(piece) or given[piece] for piece in boxes}
+        lists[group] = DetachedList(lists[group], sources, boxes)
+    return lists
 
 
-def _first_copy(known: dict[str, stored.Source], piece: str, new: stored.Source) -> stored.Source:
+def _first_copy(known: dict[str, Source], piece: str, new: Source) -> Source:
     """Return the source that already holds a piece, unless there is none or it was lost."""
     earlier = known.pop(piece, None)
     known[piece] = earlier if earlier is not None and earlier.exists() else new

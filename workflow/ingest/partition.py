@@ -6,7 +6,9 @@ See `assignments` for the assignment of boxes to readers.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 from workflow.types import Box, Member
@@ -38,9 +40,54 @@ class ShardGroups:
         """The number of shards in all groups."""
         return len(self.group_of)
 
-    def holding(self, shards: Iterable[int]) -> list[int]:
-        """Return the groups that have any of these shards, in ascending order."""
-        return sorted({self.group_of[shard] for shard in shards})
+    def group_for(self, box: int, shards: Mapping[int, int]) -> int:
+        """Return the group that receives a box, given the shard of each."""
+        return self.group_of[shards[box]]
+
+    def groups_for(self, boxes: Iterable[int], shards: Mapping[int, int]) -> list[int]:
+        """Return the groups that receive any of these boxes, in ascending order."""
+        return sorted({self.group_for(box, shards) for box in boxes})
+
+
+class WindowGroups(ShardGroups):
+    """The actors that hold a run's time windows, which take the frames in place of the servers."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__([index] for index in range(count))
+
+    def group_for(self, box: int, shards: Mapping[int, int]) -> int:
+        return box % len(self.members)
+
+
+class ShardMap(Mapping[int, int]):
+    """The replay shard of each box of an iteration, by box index.
+
+    Args:
+        boxes: The indices, in ascending order. As a range, they take no room in a message.
+        first: The shard of the first. The others follow in rotation.
+        shards: The number of shards.
+    """
+
+    def __init__(self, boxes: Sequence[int], first: int, shards: int) -> None:
+        self._boxes = boxes
+        self._first = first
+        self._shards = shards
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ShardMap, (self._boxes, self._first, self._shards)
+
+    def __getitem__(self, box: int) -> int:
+        boxes = self._boxes
+        place = box - boxes.start if isinstance(boxes, range) else bisect_left(boxes, box)
+        if not 0 <= place < len(boxes) or boxes[place] != box:
+            raise KeyError(box)
+        return (self._first + place) % self._shards
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._boxes)
+
+    def __len__(self) -> int:
+        return len(self._boxes)
 
 
 def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
@@ -54,11 +101,12 @@ def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
     return (turn + place) % shards
 
 
-def shards_of(stream: str, iteration: int, boxes: Iterable[Box], shards: int) -> dict[int, int]:
-    """Return the replay shard of each box of an iteration, by box index."""
-    ordered = sorted(box.index for box in boxes)
-    first = shard_of(stream, iteration, 0, shards)
-    return {index: place % shards for place, index in enumerate(ordered, first)}
+def shards_of(stream: str, iteration: int, boxes: Iterable[Box], shards: int) -> ShardMap:
+    """Return the replay shard of each box of an iteration."""
+    indices: Sequence[int] = sorted(map(attrgetter("index"), boxes))
+    if indices and indices[-1] - indices[0] == len(indices) - 1:
+        indices = range(indices[0], indices[-1] + 1)
+    return ShardMap(indices, shard_of(stream, iteration, 0, shards), shards)
 
 
 def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict[str, int]:

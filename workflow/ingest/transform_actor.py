@@ -32,7 +32,7 @@ from workflow.ingest.messages import (
     TransformRequest,
     TransformResult,
 )
-from workflow.ingest.moments import packed
+from workflow.ingest.sample_table import Row, SampleTable
 from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
@@ -41,6 +41,7 @@ from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 from workflow.windows import STACKED
+from workflow.windows.division import Outline
 
 BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
 CHECKED_VALUES = 256  # of each array, by which a resumed run recognises its source
@@ -69,6 +70,7 @@ class TransformActor:
         normaliser: Measures the normalisation statistics of training samples, if given.
         seed: The seed of the run.
         shards: The replay shards, or their number if each has its own server.
+        windows: The holders of the time windows, which take the lists in place of the servers.
         survey: Computes the plasma preview, if given. It occasionally reads whole iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
         remote: Whether results are serialised, so that they can be views of the reader's memory.
@@ -83,6 +85,7 @@ class TransformActor:
         normaliser: Normaliser | None,
         seed: int,
         shards: int | partition.ShardGroups,
+        windows: partition.WindowGroups | None = None,
         survey: Survey | None = None,
         tiles: Tiles | None = None,
         remote: bool = False,
@@ -94,7 +97,9 @@ class TransformActor:
         self._describer = FrameDescriber(self._chain)
         self._normaliser = normaliser
         self._seed = seed
-        self._groups = partition.ShardGroups.of(shards)
+        self._shards = partition.ShardGroups.of(shards).shards
+        self._groups = windows or partition.ShardGroups.of(shards)
+        self._divides_frames = windows is not None and len(windows) > 1
         self._remote = remote
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
@@ -186,12 +191,12 @@ class TransformActor:
         self, info: IterationInfo, slots: int, share: Share | None
     ) -> TransformRequest:
         stream = self._cursor.reader.name
-        shards = partition.shards_of(stream, info.number, info.boxes, self._groups.shards)
+        shards = partition.shards_of(stream, info.number, info.boxes, self._shards)
         boxes = info.boxes
         groups: Sequence[int] = range(len(self._groups))
         if share is not None:
             boxes = share.assignment.deal(boxes, share.hosts, iteration=info.number)[self.name]
-            groups = self._groups.holding(shards[box.index] for box in boxes) or [0]
+            groups = self._groups.groups_for((box.index for box in boxes), shards) or [0]
         return TransformRequest(
             iteration=info.number, boxes=boxes, shards=shards, groups=groups, slots=slots
         )
@@ -305,6 +310,7 @@ class TransformActor:
         result.groups = request.groups
         packs: Packs = [[] for _ in request.groups]
         by_group = dict(zip(request.groups, packs, strict=True))
+        rows = []
         copied.frames.reverse()
         while copied.frames:
             frame = copied.frames.pop()  # frees its memory for the result of the next one
@@ -320,20 +326,24 @@ class TransformActor:
             if isinstance(made, Dropped):
                 result.dropped.append(made)
                 continue
-            key = made.key
-            result.made.append(key)
-            result.fingerprints[key] = made.fingerprint
-            if isinstance(made, Frame):  # the driver adds it to its time window; see `ordered`
-                packs[-1].append(made)
-                continue
-            result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
-            if request.held_out:
-                packs[-1].append(made)
-                continue
-            if self._normaliser is not None:
-                moments = chains.measure(self._chain, self._normaliser, made)
-                result.moments[key] = packed(moments) if self._remote else moments
-            by_group[self._groups.group_of[request.shards[made.box.index]]].append(made)
+            box = made.box.index
+            moments = None
+            samples = packs[-1]
+            if isinstance(made, Sample):  # a frame has yet to enter its time window; see `ordered`
+                result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
+            if isinstance(made, Sample) and not request.held_out:
+                if self._normaliser is not None:
+                    moments = chains.measure(self._chain, self._normaliser, made)
+                samples = by_group[self._groups.group_for(box, request.shards)]
+            elif self._divides_frames and request.shards:
+                samples = by_group[self._groups.group_for(box, request.shards)]
+            samples.append(made)
+            rows.append(Row(box, made.fingerprint, moments))
+        result.made = SampleTable.of(rows)
+        if self._divides_frames:
+            result.outline = Outline.of(
+                [f for group in packs for f in group if isinstance(f, Frame)]
+            )
         repeated = packing.repeated_arrays(self._chain)
         measured = partial(self._needs_moments, held_out=request.held_out)
         values = packing.pack(result, packs, request.slots, measured, repeated)

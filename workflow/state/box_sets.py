@@ -38,6 +38,14 @@ class BoxSet:
         """Return the argument if it is a `BoxSet`, and otherwise a new one."""
         return keys if isinstance(keys, BoxSet) else BoxSet(keys)
 
+    @staticmethod
+    def of_iteration(stream: str, iteration: int, boxes: Iterable[int]) -> BoxSet:
+        """Return the set of one iteration's boxes with these indices."""
+        masks: dict[int, int] = {}
+        for box in map(int, boxes):
+            masks[box // SPAN] = masks.get(box // SPAN, 0) | 1 << box % SPAN
+        return _from_masks({(stream, iteration, number): mask for number, mask in masks.items()})
+
     def add(self, key: Key) -> None:
         """Add one box."""
         span, mask = locate(key)

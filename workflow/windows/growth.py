@@ -79,15 +79,23 @@ class GrowthMonitor:
         if own.age >= QUIET and amplitude > JUMP * max(own.peak, own.jump) and own.peak:
             self._fields[member, path] = own._replace(jump=amplitude)
             return f"is suddenly over {JUMP:g} times larger"
-        rose = amplitude > RISE * own.peak
+        # An output has one rise, to its largest amplitude, in whichever order its boxes come.
+        is_rising = own.rises[-1][0] == own.age
+        rose = amplitude > (own.peak if is_rising else RISE * own.peak)
         if rose:
-            own = own._replace(rises=(*own.rises, (own.age, amplitude)))
+            earlier = own.rises[:-1] if is_rising else own.rises
+            own = own._replace(rises=(*earlier, (own.age, amplitude)))
         if field.oscillates and (own.rejected or own.is_fast(amplitude)):
             fault = "grows and oscillates from cell to cell"
         elif rose or own.rejected:
             fault = self._compared(member, path, own, amplitude)
         self._fields[member, path] = own._replace(jump=0.0, rejected=bool(fault))
         return fault
+
+    def at_rest(self, member: int) -> set[str]:
+        """Return the paths of a member's fields that have had no amplitude so far."""
+        fields = self._fields.items()
+        return {path for (index, path), own in fields if index == member and not own.peak}
 
     def _compared(self, member: int, path: str, own: _Amplitude, amplitude: float) -> str:
         """Compare with the members that are about as old, or older, or finished."""

@@ -8,7 +8,7 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -16,6 +16,15 @@ from workflow import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array, Box, FieldSummary, Frame
+from workflow.windows.division import (
+    MIN_FILL,
+    Findings,
+    GivenField,
+    Outline,
+    Output,
+    Place,
+    Tracks,
+)
 from workflow.windows.growth import GrowthMonitor
 from workflow.windows.period import Instant, ModelStep, own_iteration
 
@@ -38,32 +47,6 @@ GAP = (
 )
 KEEP = "to keep such values, put {use: transforms.fields:Mask, detect: false} first"
 NAME_FILL = "Put {use: transforms.fields:Mask, fill_value: ...} first, with the stored value"
-MIN_FILL = 999.0  # a smaller fill value could be the data of another field
-
-Place = tuple[int, int]  # the member, or -1, and the box
-
-
-class Output(NamedTuple):
-    """One box of one output. Checkpoints store its fields by position."""
-
-    at: Instant
-    corner: list[int]  # of the box; empty if no window may continue from this output
-    held_out: bool
-    number: int  # its `Member.step`, or -1
-    parameters: Mapping[str, float]
-    interval: Instant | None  # since the previous output
-    values: Array  # the predicted fields, (channels, *grid)
-    given: tuple[Array, ...] = ()  # one (channels, *grid) per given record
-
-
-class _Given(NamedTuple):
-    """The latest values of a given field in one box."""
-
-    stream: str
-    corner: list[int]
-    checksums: list[int]
-    reused: bool  # for an output that lacked it
-    values: Array
 
 
 class TimeWindows:
@@ -110,7 +93,7 @@ class TimeWindows:
         self._stream = ""
         self._matched = False
         self._tracks: dict[Place, tuple[Output, ...]] = {}
-        self._kept: dict[tuple[int, int, str], _Given] = {}  # by place and record
+        self._kept: dict[tuple[int, int, str], GivenField] = {}  # by place and record
         self._ranges: dict[str, tuple[float, float]] = {}  # of each component's accepted values
         self._delivered = False  # whether any window was returned
         self._warned: set[str] = set()  # shared with snapshots
@@ -230,6 +213,7 @@ class TimeWindows:
     def forget_outputs(self) -> None:
         """Continue no window from the outputs so far."""
         self._tracks = {}
+        self._stream = ""  # which also ends the tracks that were removed
 
     def _interrupt(self, place: Place) -> None:
         """Keep later windows from spanning a rejected frame, even if no step is known yet."""
@@ -331,7 +315,7 @@ class TimeWindows:
                     "lacked it got its first value, and later ones are dropped. Write it with "
                     "every output.",
                 )
-        self._kept[key] = _Given(frame.stream, corner, sums, False, values)
+        self._kept[key] = GivenField(frame.stream, corner, sums, False, values)
         return values
 
     def _output(self, frame: Frame, place: Place, values: Array) -> Output:
@@ -397,6 +381,74 @@ class TimeWindows:
             self._warned.add(topic)
             log.warning("%s", message)
 
+    # ------------------------------------------------------------ division by box
+
+    def admit(self, outline: Outline) -> bool:
+        """Check all frames of an iteration at once, if none of them depends on another box.
+
+        Returns:
+            True if the shared state is now what it would be after `add` for each frame. They then
+            go to windows that `follow` these. Otherwise nothing has changed.
+        """
+        first, widest, *others = outline.frames()
+        is_new_stream = first.member is None and first.stream != self._stream
+        if is_new_stream or (self.history and not self.step.confirmed):
+            return False
+        fields = (field for frame in (first, *others) for field in frame.summaries.values())
+        fills = [*self.description.fill_values, *(v for f in fields for v in f.fill_values)]
+        ends = [*outline.large_ends, *(end for ends in self._ranges.values() for end in ends)]
+        if _fill_among(ends, fills):
+            return False
+        trial = self.snapshot()
+        place = trial._enter(first)
+        if trial._refusal(first, place):
+            return False
+        at_rest = trial._at_rest(place)  # the first box in which such a field moves sets its scale
+        if trial._refusal(widest, place) or trial._at_rest(place) != at_rest:
+            return False
+        if any(trial._refusal(frame, place) for frame in others):
+            return False
+        vars(self).update(vars(trial))
+        return True
+
+    def _at_rest(self, place: Place) -> set[str]:
+        return self.growth.at_rest(place[0]) if self.growth else set()
+
+    def follow(self, shared: TimeWindows, tracks: Tracks) -> None:
+        """Continue some tracks of other windows, with frames that those have admitted."""
+        vars(self).update(vars(shared.snapshot()))
+        self._warned = set(self._warned)
+        self.growth = None
+        self.add_tracks(tracks)
+
+    def tracks(self) -> Tracks:
+        """Return a copy of the tracks that shares their arrays."""
+        varying = self.description.varying
+        findings = Findings(varying, self._delivered, self.step.known, frozenset(self._warned))
+        return Tracks(dict(self._tracks), dict(self._kept), findings)
+
+    def remove_tracks(self) -> Tracks:
+        """Return the tracks, and keep only the shared state."""
+        tracks = self.tracks()
+        self._tracks = {}
+        self._kept = {}
+        return tracks
+
+    def add_tracks(self, tracks: Tracks) -> None:
+        """Take over the tracks of further boxes."""
+        self._tracks.update(tracks.outputs)
+        self._kept.update(tracks.given)
+        self.add_findings(tracks.findings)
+
+    def add_findings(self, findings: Findings) -> None:
+        """Learn what removed tracks have found."""
+        if findings.varying != self.description.varying:
+            self.description = self.description.including(DataContract(varying=findings.varying))
+        if findings.step:
+            self.step = self.step.assuming(findings.step)
+        self._delivered |= findings.delivered
+        self._warned |= findings.warned
+
     # ------------------------------------------------------------ checkpoints
 
     def snapshot(self) -> TimeWindows:
@@ -460,7 +512,7 @@ class TimeWindows:
             self._ranges = about.get("ranges", {})
             self._delivered = about.get("delivered", True)
             self._kept = {
-                (member, box, record): _Given._make([*facts, state[f"given/{i}"]])
+                (member, box, record): GivenField._make([*facts, state[f"given/{i}"]])
                 for i, ((member, box, record), facts) in enumerate(about.get("given", ()))
             }
             read = _read_track if about["format"] > 1 else _read_track_of_format_1

@@ -28,7 +28,7 @@ def measured(normaliser, arrays):
 
 
 def sent(moments):
-    return pickle.loads(pickle.dumps([*map(packed, moments)]))
+    return pickle.loads(pickle.dumps(packed(moments)))
 
 
 def test_the_statistics_are_those_of_all_values_and_do_not_depend_on_the_transport():

@@ -4,9 +4,12 @@ import numpy as np
 
 from workflow import stored
 from workflow.ingest import packing
+from workflow.ingest.detached import fetch_list
 from workflow.ingest.messages import SampleResult
 from workflow.runtime.executor import InlineExecutor
-from workflow.types import Sample
+from workflow.types import Box, Sample
+
+BOX = Box(index=0, offset=(0,), extent=(1,))
 
 
 def test_only_an_equal_array_that_still_exists_is_shared(monkeypatch):
@@ -15,10 +18,12 @@ def test_only_an_equal_array_that_still_exists_is_shared(monkeypatch):
 
     def source_of(mesh):
         arrays = {"mesh": mesh.copy(), "field": np.ones(2**16)}
-        sample = Sample(stream="", iteration=0, time_s=0, box=None, arrays=arrays)
+        sample = Sample(stream="", iteration=0, time_s=0, box=BOX, arrays=arrays)
         result, *values = packing.pack(SampleResult(), [[sample]], 2, repeated=["mesh"])
         payloads = [executor.keep(value) for value in values]
-        (received,) = packing.unpack(executor, result, payloads, known=known)[0]
+        (received,) = fetch_list(
+            executor, packing.unpack(executor, result, payloads, known=known)[0]
+        )
         np.testing.assert_equal(stored.fetched(received.arrays), arrays)
         assert len(received.arrays["field"].pieces[0].source.arrays) == 1  # it keeps no mesh alive
         return received.arrays["mesh"].pieces[0].source

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any
 
+from workflow.fingerprints import UNKNOWN
 from workflow.ingest import readers
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.cursor import MakeReader, StreamCursor
@@ -24,6 +25,7 @@ from workflow.ingest.messages import (
     TransformResult,
 )
 from workflow.ingest.readers import ReaderState
+from workflow.ingest.sample_table import Row, SampleTable
 from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.ingest.transform_actor import TransformActor
@@ -32,7 +34,7 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs
 from workflow.state.journal import Journal
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, Dropped, Frame
+from workflow.types import Box, Dropped, Frame, Key
 
 Fields = dict[str, Any]
 
@@ -183,14 +185,14 @@ class UnderWay(InFlight):
         self.record_copied(reader, result)
 
     def took(self, reader: str, receipt: Mapping[str, Any], payloads: tuple[Any, ...]) -> None:
+        rows = [Row(key.box, UNKNOWN, receipt["moments"].get(key)) for key in receipt["made"]]
         result = TransformResult(
             iteration=receipt["iteration"],
             read_s=receipt["read_s"],
             read_bytes=receipt["bytes"],
-            made=receipt["made"],
+            made=SampleTable.of(rows),
             dropped=receipt["dropped"],
             lost=receipt["lost"],
-            moments=receipt["moments"],
             kept_bytes=receipt["kept"],
             compute_s=receipt["compute_s"],
         )
@@ -287,11 +289,12 @@ def _from_read(result: ReadResult) -> Fields:
 
 
 def _from_transform(result: TransformResult, cursor: StreamCursor) -> Fields:
+    keys = [Key(cursor.reader.name, result.iteration, box) for box in result.made.boxes]
     fields = _from_read(result) | {
-        "made": result.made,
+        "made": keys,
         "dropped": result.dropped,
         "lost": result.lost,
-        "moments": result.moments,
+        "moments": dict(zip(keys, result.made.moments, strict=False)),
         "kept": result.kept_bytes,
         "compute_s": result.compute_s,
         "stats": dict(cursor.reader.stats()),

@@ -10,16 +10,16 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError, CheckpointError
 from workflow.runtime.executor import ActorFuture, Executor
 from workflow.state.frame_files import FileSource, LostSource
 from workflow.state.frame_writer import ShardTask, assign_shards
-from workflow.stored import Source, StoredArray
+from workflow.stored import Source
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class ShardIO:
         sources: dict[str, Source] = {}
         for read, outcome in zip(reads, outcomes, strict=True):
             sources |= self._sources(read.shard, read.files, outcome)
-        return {name: _with_sources(array, sources) for name, array in arrays.items()}
+        return {name: stored.with_sources(array, sources) for name, array in arrays.items()}
 
     def _sources(
         self, shard: int, files: Sequence[FileSource], outcome: _Outcome
@@ -164,11 +164,3 @@ def _read(files: Sequence[FileSource]) -> tuple[Any, ...]:
             payloads.append(None)
             failures.append(str(e.__cause__))
     return (failures, *payloads)
-
-
-def _with_sources(array: Array, sources: Mapping[str, Source]) -> Array:
-    if not stored.is_stored(array):
-        return array
-    whole = cast(StoredArray, array)
-    pieces = (piece._replace(source=sources.get(piece.id, piece.source)) for piece in whole.pieces)
-    return cast(Array, replace(whole, pieces=tuple(pieces)))

@@ -56,7 +56,7 @@ class DataSnapshot:
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]  # see `data_state`
     nodes: Mapping[str, Any] = field(default_factory=dict)  # references to the states of reducers
-    windows: Mapping[str, Array] = field(default_factory=dict)
+    windows: Callable[[], Mapping[str, Array]] = dict  # returns the time windows' state
     wait_s: float = 0.0  # how long training paused
     waiting: set[ActorFuture | str] = field(default_factory=set)  # what has yet to arrive
 
@@ -68,7 +68,7 @@ class DataSnapshot:
         for name, batch in self.batches.items():
             groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
         groups["held_out"] = self.held_out
-        groups["windows"] = self.windows
+        groups["windows"] = self.windows()
         groups["ledger"] = self.ledger
         return with_prefixes(groups)
 

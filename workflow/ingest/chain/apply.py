@@ -3,10 +3,10 @@
 `run` applies the whole chain. A training run splits it at the time window, which needs all frames
 in stream order (see `workflow.ingest.ordered`):
 
-    the chain has                  transform actor   driver          driver or window actor
+    the chain has                  transform actor   driver or window actor
     no time window                 prepare
-    a window that `stacks_first`   stacked           add_to_window   complete
-    any other window               prepare           finish
+    a window that `stacks_first`   stacked           add_to_window, complete
+    any other window               prepare           finish, always in the driver
 
 A bad frame must not end the run, so a ValueError (including DataError) or ArithmeticError in a
 stage drops the frame. ConfigError and all other exceptions propagate. NumPy's warnings are off,

@@ -12,18 +12,18 @@ and the steps that were drawn before it are entered from their full manifests.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError, PayloadLost
-from workflow.fingerprints import UNKNOWN
 from workflow.ingest.iteration import InFlightIteration
 from workflow.ingest.moments import merge_all
 from workflow.ingest.partition import ShardGroups
+from workflow.ingest.sample_table import boxes_in, moments_by_box
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
@@ -235,22 +235,23 @@ class BatchScheduler:
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due."""
-        packs: dict[int, list[Any]] = defaultdict(list)
-        shards: dict[int, dict[Key, int]] = defaultdict(dict)
+        insertion = Insertion()
         while ready and self.pacing.owed <= self._batches_made:
             iteration = ready.popleft()
             self._note_pace(iteration, waiting=len(ready))
-            self._enter(iteration)
+            if self._snapshot is not None:
+                self._snapshot.note_inserted(iteration)
             if iteration.held_out:
+                self._hold_out(iteration)
                 continue
+            shards = self._enter(iteration)
+            insertion.samples.update(map(self._groups.group_of.__getitem__, shards))
+            insertion.shards[iteration.stream, iteration.number] = iteration.shards
             for pack in iteration.packs:
                 for group, samples in pack.items():
-                    packs[group].append(samples)
-            for key in iteration.made:
-                shard = iteration.shards[key.box]
-                shards[self._groups.group_of[shard]][key] = shard
-        if packs:
-            self._requests.unsent.append(Insertion(dict(packs), dict(shards)))
+                    insertion.packs.setdefault(group, []).append(samples)
+        if insertion.packs:
+            self._requests.unsent.append(insertion)
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
@@ -264,24 +265,23 @@ class BatchScheduler:
             )
             self._batches_before = self._batches_made
 
-    def _enter(self, iteration: InFlightIteration) -> None:
-        """Update the ledger, moments and pacing for an iteration before it is inserted."""
-        if self._snapshot is not None:
-            self._snapshot.note_inserted(iteration)
-        if iteration.held_out:
-            lists = [samples for pack in iteration.packs for samples in pack.values()]
-            self._after_snapshot(partial(self.held_out.append, lists))
-            self._ledger.held_out(iteration.made)
-            return
+    def _hold_out(self, iteration: InFlightIteration) -> None:
+        lists = [samples for pack in iteration.packs for samples in pack.values()]
+        self._after_snapshot(partial(self.held_out.append, lists))
+        self._ledger.held_out(iteration.made)
+
+    def _enter(self, iteration: InFlightIteration) -> list[int]:
+        """Update the moments and the pacing for training samples, and return the shard of each."""
+        tables = iteration.tables
         if self._normaliser is not None:
-            measured = [iteration.moments[key] for key in sorted(iteration.moments)]
-            self.moments = merge_all(self._normaliser, self.moments, measured)
-        fingerprints = [iteration.fingerprints.get(key, UNKNOWN) for key in iteration.made]
+            self.moments = merge_all(self._normaliser, self.moments, moments_by_box(tables))
+        fingerprints = [*chain.from_iterable(table.fingerprints for table in tables)]
         self._after_snapshot(partial(self._on_insert, fingerprints))
-        shards = [iteration.shards[key.box] for key in iteration.made]
+        shards = [iteration.shards[box] for box in boxes_in(tables)]
         self.pacing.insert(shards)
         event = {"value": len(shards), "step": iteration.number, "time_s": iteration.time_s}
         self._after_snapshot(partial(self._journal.write, "sample/insert", **event))
+        return shards
 
     # ------------------------------------------------------------ the queue of steps
 
@@ -457,12 +457,14 @@ class BatchScheduler:
             return False
         return not (self._requests.unsent or self._dispatcher.waits_for(set(self.servers)))
 
-    def take_snapshot(self, step: int, windows: Mapping[str, Array]) -> ReplaySnapshot:
+    def take_snapshot(
+        self, step: int, windows: Callable[[], Mapping[str, Array]]
+    ) -> ReplaySnapshot:
         """Take the snapshot for a checkpoint, and keep it until `release_snapshot`.
 
         Args:
             step: That of the checkpoint. The shards must have replied to all calls.
-            windows: The time windows' state before the next iteration that is to be inserted.
+            windows: Returns the time windows' state before the next iteration to be inserted.
         """
         self.release_snapshot()
         states = {

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from itertools import cycle
+from itertools import chain, cycle
 from typing import Any
 
 from workflow import stored
-from workflow.errors import BillowError
+from workflow.errors import BillowError, PayloadLost
+from workflow.ingest import detached
 from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ConcatRefs, SharedArgument, object_exists
+from workflow.runtime.executor import SharedArgument, object_exists
 from workflow.stored import LOST
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor
 from workflow.training.replay.shard_server import FillReport, Served, ServeRequest, StepDraw
@@ -23,7 +26,7 @@ from workflow.training.replay.shard_work import (
     ServedBatches,
     ShardWork,
 )
-from workflow.types import Array, Key, Sample
+from workflow.types import Array
 
 EVICTED = "evicted from the replay buffer before it was drawn"
 
@@ -89,41 +92,44 @@ class ShardRequests:
         """Send work to the shards that `targets` lists by group."""
         draws = [item for item in work if isinstance(item, Draw)]
         insertions = [item for item in work if isinstance(item, Insertion)]
-        orders = SharedArgument([item.order() if isinstance(item, Draw) else None for item in work])
+        orders = SharedArgument([item.order() for item in work])
         losses = _losses_by_shard(draws)
         steps = sum(len(draw.steps) for draw in draws)
         for group, parts in targets.items():
+            lists = [self._lists(insertion, group) for insertion in insertions]
             request = ServeRequest(
                 parts=parts,
-                shards=[insertion.shards.get(group, {}) for insertion in insertions],
+                sources=detached.sources_in(chain.from_iterable(lists)),
                 losses={part: losses[part] for part in parts if part in losses},
                 separate=self.by_reference,
             )
-            samples = [self._samples(insertion, group) for insertion in insertions]
             call = ShardCall(
                 method="serve",
-                arguments=[orders, request, *samples],
+                arguments=[orders, request, *map(detached.concatenated, lists)],
                 payloads=len(parts) if request.separate else 1,
-                samples=sum(map(len, request.shards)),
+                samples=sum(insertion.samples[group] for insertion in insertions),
                 steps=steps,
                 take=partial(self._served, work, parts),
                 lost=partial(self._not_served, work, parts),
             )
             self._servers[group].call(call)
 
-    def _samples(self, insertion: Insertion, group: int) -> ConcatRefs:
-        packs = insertion.packs.get(group, ())
-        if self.nodes_lost:
-            shards = insertion.shards.get(group, {})
-            packs = [self._intact(one, shards) if isinstance(one, list) else one for one in packs]
-        return ConcatRefs(packs)
+    def _lists(self, insertion: Insertion, group: int) -> list[Any]:
+        lists = insertion.packs.get(group, [])
+        return [self._intact(entry, insertion) for entry in lists] if self.nodes_lost else lists
 
-    def _intact(self, samples: list[Sample], shards: Mapping[Key, int]) -> list[Sample]:
-        """Return the samples whose frames were not lost before their insertion."""
-        lost = {sample.key for sample in samples if not stored.is_intact(sample.arrays.values())}
+    def _intact(self, entry: Any, insertion: Insertion) -> Any:
+        """Return a list without the samples whose frames were lost before their insertion."""
+        if not all(source.exists() for source in {*detached.sources_in([entry]).values()}):
+            with suppress(PayloadLost):  # the call then fails, and `_left` removes the list
+                entry = detached.fetch_list(self._driver.executor, entry)
+        if not isinstance(entry, list):
+            return entry
+        lost = {sample.key for sample in entry if not stored.is_intact(sample.arrays.values())}
         for key in sorted(lost):
-            self._driver.ledger.untrained([key], by=f"shard-{shards[key]}", why=LOST)
-        return [sample for sample in samples if sample.key not in lost]
+            shard = insertion.order().shard_of(key)
+            self._driver.ledger.untrained([key], by=f"shard-{shard}", why=LOST)
+        return [sample for sample in entry if sample.key not in lost]
 
     # ------------------------------------------------------------ results
 
@@ -172,9 +178,10 @@ class ShardRequests:
 
     def _left(self, insertion: Insertion, group: int) -> Insertion:
         """Return one server's part of an insertion, without the lists that were lost."""
-        packs = insertion.packs.get(group, ())
-        left = [pack for pack in packs if object_exists(self._driver.executor, pack)]
-        return Insertion({group: left}, insertion.shards)
+        executor = self._driver.executor
+        lists = insertion.packs.get(group, ())
+        left = [entry for entry in lists if object_exists(executor, detached.reference_of(entry))]
+        return replace(insertion, packs={group: left})
 
     def _discarded(self, why: str, fills: Mapping[int, FillReport], _: Sequence[Any]) -> None:
         for part, report in fills.items():

@@ -13,11 +13,24 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from workflow.errors import PayloadLost
+from workflow.ingest.detached import attached
 from workflow.protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
+from workflow.stored import Source
 from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
 from workflow.utils.prefixes import with_prefixes
+
+
+@dataclass
+class InsertOrder:
+    """Asks to insert the next list of samples. `shards` is by stream and iteration, then by box."""
+
+    shards: Mapping[tuple[str, int], Mapping[int, int]]
+
+    def shard_of(self, key: Key) -> int:
+        """Return the shard that gets a sample."""
+        return self.shards[key.stream, key.iteration][key.box]
 
 
 @dataclass
@@ -44,14 +57,14 @@ class ServeRequest:
 
     Attributes:
         parts: The shards that carry them out.
-        shards: For each insertion, the shard of each sample.
+        sources: Those that the samples lack, by piece ID; see `workflow.ingest.detached`.
         losses: Those to learn from before a step is drawn, by shard and step.
         separate: Whether each shard's micro-batches are a result of their own. A learner would
             otherwise register the references of all the node's recipes.
     """
 
     parts: Sequence[int]
-    shards: Sequence[Mapping[Key, int]] = ()
+    sources: Mapping[str, Source] = field(default_factory=dict)
     losses: Mapping[int, Mapping[int, Sequence[BatchLoss]]] = field(default_factory=dict)
     separate: bool = False
 
@@ -222,12 +235,15 @@ class ShardServer:
         self._named: set[Key] = set()  # in this period
 
     def serve(
-        self, orders: Sequence[DrawOrder | None], request: ServeRequest, *samples: Sequence[Sample]
+        self,
+        orders: Sequence[DrawOrder | InsertOrder],
+        request: ServeRequest,
+        *samples: Sequence[Sample],
     ) -> tuple[Any, ...]:
         """Insert and draw, in the given order.
 
         Args:
-            orders: A draw, or None to insert the next of `samples`.
+            orders: The same for all servers.
             request: The details for this server.
             *samples: For each insertion.
 
@@ -237,10 +253,10 @@ class ShardServer:
         served = Served()
         together = Batches()
         batches = {part: Batches() if request.separate else together for part in request.parts}
-        insertions = zip(samples, request.shards, strict=True)
+        insertions = (attached(own, request.sources) for own in samples)
         for position, order in enumerate(orders):
-            if order is None:
-                lost = self._insert(*next(insertions), request.parts, served.fills)
+            if isinstance(order, InsertOrder):
+                lost = self._insert(next(insertions), order, request.parts, served.fills)
             else:
                 served.draws[position], lost = self._draw(order, request, batches)
             served.lost += [(position, part, error) for part, error in lost.items()]
@@ -275,14 +291,14 @@ class ShardServer:
     def _insert(
         self,
         samples: Iterable[Sample],
-        shards: Mapping[Key, int],
+        order: InsertOrder,
         parts: Sequence[int],
         fills: dict[int, FillReport],
     ) -> dict[int, PayloadLost]:
         """Give these shards their samples and update `fills`. Return the errors by shard."""
         by_shard: dict[int, list[Sample]] = defaultdict(list)
         for sample in samples:
-            by_shard[shards[sample.key]].append(sample)
+            by_shard[order.shard_of(sample.key)].append(sample)
         lost = {}
         for part in sorted(by_shard.keys() & parts):
             try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -10,8 +11,8 @@ from typing import Any
 from workflow.protocols import BatchLoss
 from workflow.runtime.executor import RefItem, RefItems
 from workflow.state.box_sets import BoxSet
-from workflow.training.replay.shard_server import BatchManifest, DrawOrder, StepDraw
-from workflow.types import Array, Key
+from workflow.training.replay.shard_server import BatchManifest, DrawOrder, InsertOrder, StepDraw
+from workflow.types import Array
 
 
 class Manifests(MutableMapping[int, BatchManifest]):
@@ -122,10 +123,21 @@ class SampleUse:
 
 @dataclass(frozen=True)
 class Insertion:
-    """Samples of one or more iterations. Both fields are by group of shards."""
+    """Samples of one or more iterations.
 
-    packs: Mapping[int, Sequence[Any]]  # lists of samples, or references to such lists
-    shards: Mapping[int, Mapping[Key, int]]  # of each sample
+    Attributes:
+        packs: Their lists, by group of shards; see `workflow.ingest.detached.fetch_list`.
+        samples: Their number, by group.
+        shards: The shard of each box, by stream and iteration.
+    """
+
+    packs: dict[int, list[Any]] = field(default_factory=dict)
+    samples: Counter[int] = field(default_factory=Counter)
+    shards: dict[tuple[str, int], Mapping[int, int]] = field(default_factory=dict)
+
+    def order(self) -> InsertOrder:
+        """Return its entry for `ShardServer.serve`."""
+        return InsertOrder(self.shards)
 
 
 @dataclass(frozen=True)

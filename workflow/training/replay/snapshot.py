@@ -27,7 +27,7 @@ class ReplaySnapshot:
         batches: References to the micro-batches, by "step/index".
         moments: The normalisation statistics.
         scheduler: The result of `BatchScheduler.state`.
-        windows: The time windows' state.
+        windows: Returns the time windows' state.
         restorations: How often the servers had been restored.
         inserted: The iterations that have entered replay since, without their samples.
         deferred: Their effects on the rest of the checkpoint, which wait until that is taken.
@@ -38,15 +38,11 @@ class ReplaySnapshot:
     batches: Mapping[str, Any]
     moments: Mapping[str, Array]
     scheduler: Mapping[str, Any]
-    windows: Mapping[str, Array]
+    windows: Callable[[], Mapping[str, Array]]
     restorations: int
     inserted: list[InFlightIteration] = field(default_factory=list)
     deferred: list[Callable[[], object]] = field(default_factory=list)
 
     def note_inserted(self, iteration: InFlightIteration) -> None:
         """Record an iteration that a resumed run has to read again."""
-        self.inserted.append(
-            replace(
-                iteration, packs=[], secondary={}, windows_before=None, windowed=None, moves=None
-            )
-        )
+        self.inserted.append(replace(iteration, packs=[], secondary={}, windowed=None, moves=None))

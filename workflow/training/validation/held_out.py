@@ -28,6 +28,7 @@ import numpy as np
 
 from workflow import stored
 from workflow.errors import CheckpointError, PayloadLost
+from workflow.ingest.detached import fetch_list
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, is_ragged, join, split
 from workflow.recipes import RawSamples
@@ -203,7 +204,7 @@ class HeldOutWindows:
             samples: list[Sample] = []
             for pack in packs:
                 with suppress(PayloadLost):
-                    samples += executor.fetch(pack)
+                    samples += fetch_list(executor, pack)
             with suppress(PayloadLost):  # while it was cut
                 self.add([sample for sample in samples if stored.is_intact(sample.arrays.values())])
         if not self.by_reference:
