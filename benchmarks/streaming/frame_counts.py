@@ -68,6 +68,6 @@ if __name__ == "__main__":
     run_folder = Path(sys.argv[1])
     with (
         patch.object(Checkpointer, "finish", _then_record(Checkpointer.finish, run_folder)),
-        patch.object(resume, "restore", _then_record(resume.restore, run_folder)),
+        patch.object(resume, "restore_learners", _then_record(resume.restore_learners, run_folder)),
     ):
         sys.exit(main(sys.argv[2:]))

@@ -4,8 +4,9 @@ Both have two one-thread workers and fused AdamW, and normalise each batch. Bill
 and writes checkpoints, as it does by default. Steps are timed from step 20 on, pauses included.
 Memory is the peak of the proportional set sizes of all processes.
 
-A further run measures the pause for a checkpoint: how much longer the step after one takes than the
-step after a mere validation. Its peer is a copy of the weights and the optimizer's state.
+A further run measures the pause for a checkpoint: how much later the step after one starts than the
+step after a mere validation. Its peer is a copy of the weights and the optimizer's state. The run
+also shows all the time that a checkpoint adds, as its files are written on the learners' cores.
 """
 
 from __future__ import annotations
@@ -84,6 +85,19 @@ def network(case: str) -> nn.Module:
         else [nn.Conv1d(*sizes, 5, padding=2) for sizes in ((1, 16), (16, 16), (16, 1))]
     )
     return nn.Sequential(a, nn.GELU(), b, nn.GELU(), c)
+
+
+def timed_network(case: str, log: str) -> nn.Module:
+    """Return a `network` that appends its process and the time to a file when a step starts."""
+
+    def note_start(module: nn.Module, inputs: object) -> None:
+        if module.training and torch.is_grad_enabled():
+            with Path(log).open("a") as file:
+                file.write(f"{os.getpid()} {time.time()}\n")
+
+    built = network(case)
+    built.register_forward_pre_hook(note_start)
+    return built
 
 
 def first_row_error(output: Tensor, target: Tensor) -> Tensor:
@@ -175,19 +189,32 @@ def update_times(folder: Path) -> list[float]:
     return sorted({event["step"]: event["t"] for event in updates}.values())
 
 
-def checkpoint_pause_ms(case: str, checkpoints: int) -> float:
-    """Return the median pause for a checkpoint. A first one, which allocates memory, is omitted."""
+def checkpoint_ms(case: str, checkpoints: int) -> tuple[float, float]:
+    """Return the medians of a checkpoint's pause, and of all the time that it adds.
+
+    A first one, which allocates memory, is omitted.
+    """
     every = 2 * PAUSE_STEPS
-    steps = every * (checkpoints + 1) + 1
-    settings = f"learners.checkpoint_every={every}", f"validation.evaluate_every={PAUSE_STEPS}"
+    steps = every * (checkpoints + 1) + PAUSE_STEPS
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        words = ["run", str(write_config(folder, case, steps)), *settings, "--out", f"{name}/r"]
+        log = Path(name) / "starts.txt"
+        logging = {"use": f"{HERE}:timed_network", "case": case, "log": str(log)}
+        settings = [
+            f"learners.checkpoint_every={every}",
+            f"validation.evaluate_every={PAUSE_STEPS}",
+            f"learners.model.network={json.dumps(logging)}",
+        ]
+        words = ["run", str(write_config(Path(name), case, steps)), *settings, "--out", f"{name}/r"]
         command = [sys.executable, "-m", "billow", *words]
         subprocess.run(command, cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
-        before = np.diff(update_times(folder / "r"), prepend=np.nan)
-    validations = before[every + PAUSE_STEPS :: every]
-    return 1e3 * float(np.median(before[2 * every :: every]) - np.median(validations))
+        pids, times = np.loadtxt(log).T
+    learners = [pid for pid in set(pids) if np.sum(pids == pid) >= steps]
+    starts = np.max([times[pids == pid][-steps:] for pid in learners], axis=0)
+    intervals = np.diff(starts)[every + PAUSE_STEPS - 1 :].reshape(-1, 2, PAUSE_STEPS)
+    after_validation, after_checkpoint = intervals[:, 0], intervals[:, 1]
+    pause = np.median(after_checkpoint[:, 0]) - np.median(after_validation[:, 0])
+    added = np.median(after_checkpoint.sum(axis=1)) - np.median(after_validation.sum(axis=1))
+    return 1e3 * float(pause), 1e3 * float(added)
 
 
 def state_copy_ms(case: str) -> float:
@@ -219,8 +246,9 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         for i, unit in enumerate(("ms per step", "GB")):
             ours, theirs = (statistics.median(pair[j][i] for pair in rounds) for j in range(2))
             rows.append(row(case, unit, ours, "PyTorch DDP", theirs))
-        pause_ms = checkpoint_pause_ms(case, checkpoints=3)
-        rows.append(row(case, "ms per checkpoint", pause_ms, "copy", state_copy_ms(case)))
+        pause_ms, added_ms = checkpoint_ms(case, checkpoints=3)
+        rows.append(row(case, "ms of pause per checkpoint", pause_ms, "copy", state_copy_ms(case)))
+        rows.append(row(case, "ms in all per checkpoint", added_ms))
     show("Whole job", rows, 2)
     return rows
 

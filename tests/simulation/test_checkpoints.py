@@ -1,6 +1,6 @@
 """A checkpoint holds up neither replay nor the learners, and a resume from it is still exact."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import replace
 
 import pytest
@@ -10,11 +10,13 @@ from learners.replica import validation
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import CONFIG, Fault, Schedule, execute
 from tests.support.runs import small_config
-from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints import divergence, resume
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.state.checkpoint import checkpoint_path, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
+from workflow.training.planners.data_parallel import DataParallelPlanner
+from workflow.training.validation.validator import Validator
 
 EVERY = 30
 WORK = (
@@ -79,6 +81,81 @@ def test_a_checkpoint_adds_one_pass_on_one_copy_and_spares_its_source(tmp_path, 
     assert initial == {"learner-1": (len(own), 1)}
 
 
+@pytest.fixture
+def calls(monkeypatch):
+    """The calls that each learner gets after its state, until the next block; by checkpoint."""
+    call, found, is_open = SimulatedCluster.call, [], []
+
+    def noting(cluster, node, method, *arguments, **options):
+        if node.kind == "learner" and method == "state":
+            found.append(defaultdict(list))
+            is_open[:] = [True]
+        if method == "train":
+            is_open.clear()
+        if node.kind == "learner" and is_open:
+            scores_initial = method == "evaluate_windows" and len(arguments) == 2
+            found[-1][node.name].append("initial" if scores_initial else method)
+        return call(cluster, node, method, *arguments, **options)
+
+    monkeypatch.setattr(SimulatedCluster, "call", noting)
+    return found
+
+
+# The stream ends early, so that later checkpoints have the same samples and statistics.
+SETTLED = replace(
+    CALM,
+    work=(
+        *WORK,
+        "source.producer.last=9",
+        "limits.steps_after_end=90",
+        "held_out.evaluate_every=30",
+    ),
+    settings=("learners.count=4",),
+)
+
+
+@pytest.mark.parametrize("blocks_hash", [True, False])
+def test_a_checkpoint_asks_its_source_only_for_a_copy(tmp_path, monkeypatch, calls, blocks_hash):
+    monkeypatch.setattr(DataParallelPlanner, "_must_hash", lambda planner: blocks_hash)
+    execute(SETTLED, tmp_path)
+    validation = {"evaluate_windows", "predict", "compare"}  # these are due anyway
+    third = {name: [m for m in own if m not in validation] for name, own in calls[3].items()}
+    hashing = [] if blocks_hash else ["digest"]
+    assert third.pop("learner-0") == ["state"]
+    assert third.pop("learner-1") == ["self_check", *hashing]
+    assert all(own == hashing for own in third.values())
+    facts = read_metadata(checkpoint_path(tmp_path / "run", 3 * EVERY))
+    assert (facts["diverged"], "self_check" in facts) == (False, True)
+
+
+@pytest.mark.parametrize("change", ["samples", "statistics", "step"])
+def test_the_initial_loss_is_taken_again_if_it_may_have_changed(
+    tmp_path, monkeypatch, calls, change
+):
+    if change == "samples":
+        monkeypatch.setattr(Validator, "sample_set", lambda validator: len(calls))
+    elif change == "statistics":
+        monkeypatch.setattr(Validator, "are_comparable", lambda *_: False)
+    else:
+        monkeypatch.setattr(divergence, "wants_context", lambda model: True)
+    execute(SETTLED, tmp_path)
+    assert any("initial" in own for own in calls[3].values())
+
+
+def test_a_divergence_is_noticed_against_a_kept_initial_loss(tmp_path, monkeypatch, calls):
+    evaluate = TorchLearner.evaluate
+
+    def diverging(learner, arrays, state=None):
+        factor = 1e6 if state is None and learner.last_step + 1 == 3 * EVERY else 1
+        return {name: factor * value for name, value in evaluate(learner, arrays, state).items()}
+
+    monkeypatch.setattr(TorchLearner, "evaluate", diverging)
+    execute(SETTLED, tmp_path)
+    assert not any("initial" in own for own in calls[3].values())
+    verdicts = [read_metadata(checkpoint_path(tmp_path / "run", n * EVERY)) for n in (2, 3)]
+    assert [facts["diverged"] for facts in verdicts] == [False, True]
+
+
 @pytest.mark.parametrize("fault", ["dies", "has other weights"])
 def test_a_faulty_share_costs_the_loss_but_not_the_checkpoint(tmp_path, monkeypatch, fault):
     call = SimulatedCluster.call
@@ -97,6 +174,7 @@ def test_a_faulty_share_costs_the_loss_but_not_the_checkpoint(tmp_path, monkeypa
         return "other" if differs else digest(learner)
 
     monkeypatch.setattr(SimulatedCluster, "call", strike)
+    monkeypatch.setattr(DataParallelPlanner, "_must_hash", lambda planner: fault == "dies")
     if fault != "dies":
         monkeypatch.setattr(TorchLearner, "digest", other_digest)
     execute(replace(CALM, settings=("learners.count=3",)), tmp_path)

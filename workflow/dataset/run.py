@@ -160,10 +160,17 @@ class DatasetRun(BaseRun):
     def _train(self) -> None:
         if self._saved is not None:
             with self._validation_lock:
-                resume.restore_data(self, self._saved)
+                self._restore_data(self._saved)
         self._restored.set()
         self.checkpointer = DatasetCheckpointer(
-            self, self.exchange, self._requests, self._validation_lock
+            self._data_path,
+            self._totals,
+            inline=self.inline,
+            plan=self.plan,
+            folder=self.folder,
+            exchange=self.exchange,
+            requests=self._requests,
+            validation_lock=self._validation_lock,
         )
         self._loop()
         self._leave_stream(self.executor)

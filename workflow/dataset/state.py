@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,12 +17,12 @@ from typing import Any
 from workflow.dataset.delivery import pass_on_losses
 from workflow.dataset.exchange import BatchExchange
 from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.snapshot import (
     DataSnapshot,
     SnapshotWriter,
     batch_to_arrays,
 )
-from workflow.driver.context import DataContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, ConfigError
 from workflow.runtime.executor import ItemFetcher
@@ -103,7 +103,9 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
     A step gets at most one, because the ranks may hold states that name it.
 
     Args:
-        run: The run.
+        data: See `SnapshotWriter`, also for `totals` and `inline`.
+        plan: The run's config and plug-ins.
+        folder: The run folder.
         exchange: Holds the served steps.
         requests: The ranks' requests.
         validation_lock: Guards the validation samples, which the ranks' threads also read.
@@ -111,12 +113,19 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
 
     def __init__(
         self,
-        run: DataContext,
+        data: DataPath,
+        totals: Callable[[], Mapping[str, Any]],
+        *,
+        inline: bool,
+        plan: Plan,
+        folder: Path,
         exchange: BatchExchange,
         requests: StateRequests,
         validation_lock: AbstractContextManager[Any],
     ) -> None:
-        super().__init__(run)
+        super().__init__(data, totals, inline=inline)
+        self._plan = plan
+        self._folder = folder
         self._exchange = exchange
         self._requests = requests
         self._validation_lock = validation_lock
@@ -138,22 +147,21 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
         return DatasetSnapshot(**vars(data), contract=contract, served=served, unread=unread)
 
     def _write(self, snapshot: DatasetSnapshot) -> None:
-        run = self._data
         token = secrets.token_hex(8)
         try:
-            arrays = snapshot.arrays(ItemFetcher(run.executor)) | _own_arrays(snapshot)
+            arrays = snapshot.arrays(ItemFetcher(self._executor)) | _own_arrays(snapshot)
             plain = {**snapshot.plain, "served": snapshot.served, "order": [*arrays]}
             path = write_checkpoint(
-                run.folder / FOLDER,
+                self._folder / FOLDER,
                 step=snapshot.step,
                 state={},
                 moments=snapshot.moments,
                 facts={
                     "token": token,
-                    "kept": resume.fixed_settings(run.plan),
+                    "kept": resume.fixed_settings(self._plan),
                     **snapshot.contract,
                 },
-                keep=len(list_checkpoints(run.folder)) + 1,  # the user may hold any of the states
+                keep=len(list_checkpoints(self._folder)) + 1,  # the user may hold any of the states
                 rest=ResumeState(arrays=arrays, plain=plain),
                 run_tasks=self._shard_io.run,
             )
@@ -162,7 +170,7 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
             self._requests.refuse(str(e))
             return
         self.error = ""
-        run.journal.write("checkpoint/written", value=path.name, step=snapshot.step)
+        self._journal.write("checkpoint/written", value=path.name, step=snapshot.step)
         self._requests.fulfil(DatasetCheckpoint(path, token, snapshot.served))
 
 

@@ -23,6 +23,7 @@ from workflow import plugins
 from workflow.cell_weights import CellWeights
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.snapshot import SnapshotWriter
 from workflow.driver.factory import ActorFactory, group_shards, stores_frames
 from workflow.driver.ingest import build_ingest
@@ -312,6 +313,13 @@ class BaseRun(ABC):
         self._fix_validation_samples()
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
+        self._data_path = DataPath(
+            driver=driver,
+            ingest=self.ingest,
+            feed=self.feed,
+            validator=self.validator,
+            training=self.training,
+        )
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
@@ -337,6 +345,26 @@ class BaseRun(ABC):
             self.source, self.ingest, self.training, self.config, self.journal
         )
         self.supervisor.begin()
+
+    # ------------------------------------------------------------ checkpoints
+
+    def _totals(self) -> dict[str, Any]:
+        """Return the times and the counts of faults that a resumed run continues."""
+        return {
+            "wall_s": time.time() - self.began,
+            "restarts": self.replaced(),
+            "damaged_frames": self.damaged_frames,
+            "stage_s": self.meter.seconds(),
+        }
+
+    def _restore_data(self, saved: resume.LoadedCheckpoint) -> None:
+        """Load everything but the state of the learners and reducers."""
+        lost = resume.restore_data(self._data_path, self.plan, saved, generation=self.source.first)
+        totals = saved.rest.plain  # older checkpoints, and those without any data, lack some
+        self.began -= totals.get("wall_s", 0.0)
+        self.meter.earlier = totals.get("stage_s", {})
+        self.restarts.earlier = totals.get("restarts", 0)
+        self.damaged_frames = totals.get("damaged_frames", 0) + lost
 
     # ------------------------------------------------------------ the loop
 
@@ -415,7 +443,8 @@ class BaseRun(ABC):
         for name, recorder in self.recorders.items():
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
-            resume.count_gap(self)
+            if resume.is_external_live_stream(self.plan):
+                resume.count_gap(self._data_path.driver, self.ingest.in_flight)
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
         if self._fixed_set or self._pretrained:

@@ -9,12 +9,14 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
+from workflow.config.loader import Config
 from workflow.driver import summary
-from workflow.driver.checkpoints import ending
 from workflow.driver.checkpoints.checkpointer import Checkpointer
-from workflow.driver.context import RunContext
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.runtime.dispatcher import TURN_S
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle
+from workflow.training.protocols import ModelTrainer
+from workflow.training.validation.callbacks import CallbackScheduler
 
 log = logging.getLogger(__name__)
 
@@ -27,30 +29,57 @@ class Conclusion:
     """The work after the last step.
 
     Args:
-        run: The run, which receives the losses, digests and memory peaks.
-        checkpointer: Its checkpointer.
+        data: The run's data path.
+        training: Has the learners.
+        checkpointer: Writes the final checkpoint.
+        config: The run's config.
+        callbacks: Are called with the final weights.
+        is_stopping: Returns whether a signal has asked the run to stop.
         leave: Disconnects the readers.
         watch_faults: Continues the injected faults, given the step.
+
+    Attributes:
+        losses: The validation losses of the "first" and the "last" weights.
+        digests: Those of the final weights, by learner.
+        peaks: The largest memory of each process.
     """
 
     def __init__(
         self,
-        run: RunContext,
+        data: DataPath,
+        training: ModelTrainer,
         checkpointer: Checkpointer,
         *,
+        config: Config,
+        callbacks: CallbackScheduler,
+        is_stopping: Callable[[], bool],
         leave: Callable[[], None],
         watch_faults: Callable[[int], None],
     ) -> None:
-        self._run = run
+        self._executor = data.driver.executor
+        self._dispatcher = data.driver.dispatcher
+        self._ingest = data.ingest
+        self._feed = data.feed
+        self._validator = data.validator
+        self._training = training
+        self._learners = training.learners
+        self._config = config
+        self._callbacks = callbacks
+        self._is_stopping = is_stopping
         self._checkpointer = checkpointer
         self._leave = leave
         self._watch_faults = watch_faults
-        self._last_step = run.training.steps
+        self._last_step = training.steps
+        self.losses: dict[str, dict[str, float]] = {}
+        self.digests: dict[str, str] = {}
+        self.peaks: dict[str, int] = {}
 
-    def carry_out(self) -> None:
-        """Save and validate the final weights, trying again as long as learners fail meanwhile."""
-        run = self._run
-        ending.save_weights(run, self._checkpointer)
+    def carry_out(self) -> str:
+        """Write the final checkpoint and validate it, trying again as long as learners fail.
+
+        Returns:
+            What went wrong, or "".
+        """
         self._drain_calls()
         repeated = False  # once, for a learner that was frozen and has recovered
         while True:
@@ -58,78 +87,72 @@ class Conclusion:
                 self._recover_weights()
                 self._drain_calls()
                 continue
-            learners = run.learners.able()
+            learners = self._learners.able()
             problem = self._measure()
             if not problem:
-                return
+                return ""
             self._drain_calls()  # notices dead and frozen learners
-            same_learners = run.learners.able() == learners
+            same_learners = self._learners.able() == learners
             if same_learners and problem == SLOW_VALIDATION and not repeated:
                 repeated = True
-            elif same_learners or (run.stop_asked and not run.learners.able()):
-                run.fail(problem)
-                return
+            elif same_learners or (self._is_stopping() and not self._learners.able()):
+                return problem
 
     def _drain_calls(self) -> None:
         """Wait for all pending calls without starting new work."""
-        run = self._run
         self._leave()
-        run.learners.close()
-        run.feed.discard_lost()
-        until = run.dispatcher.now() + DRAIN_S
-        while len(run.dispatcher) and run.dispatcher.now() < until:
-            if run.stop_asked and run.learners.able() and not run.dispatcher.busy():
+        self._learners.close()
+        self._feed.discard_lost()
+        until = self._dispatcher.now() + DRAIN_S
+        while len(self._dispatcher) and self._dispatcher.now() < until:
+            if self._is_stopping() and self._learners.able() and not self._dispatcher.busy():
                 break  # a replacement may never get its resources
             self._turn()
-            self._watch_faults(run.training.steps)
-        run.validator.windows.collect(run.executor, run.feed.held_out)
+            self._watch_faults(self._training.steps)
+        self._validator.windows.collect(self._executor, self._feed.held_out)
 
     def _turn(self) -> None:
-        self._run.dispatcher.turn(TURN_S)
-        self._run.learners.watch()
-        self._run.training.watch()
+        self._dispatcher.turn(TURN_S)
+        self._learners.watch()
+        self._training.watch()
 
     def _weights_lost(self) -> bool:
-        run = self._run
-        if run.learners.initial_state is None or run.stop_asked:
+        if self._learners.initial_state is None or self._is_stopping():
             return False
-        return not run.learners.able() or run.training.steps < self._last_step
+        return not self._learners.able() or self._training.steps < self._last_step
 
     def _recover_weights(self) -> None:
         """Replace learners that died after the last step, and repeat the steps that they lost."""
-        run = self._run
-        run.learners.reopen()
-        while self._weights_lost() or not run.training.between_steps():
-            if run.training.steps < self._last_step and not run.stop_asked:
-                run.feed.turn(deque())
-                run.training.turn()
+        self._learners.reopen()
+        while self._weights_lost() or not self._training.between_steps():
+            if self._training.steps < self._last_step and not self._is_stopping():
+                self._feed.turn(deque())
+                self._training.turn()
             self._turn()
 
     def _measure(self) -> str:
         """Collect digests, write the final checkpoint and validate. Return what went wrong."""
-        run = self._run
-        if not run.learners.prepared():
+        if not self._learners.prepared():
             return ""
-        run.digests = self._collect_digests()
-        if run.learners.initial_state is None:
+        self.digests = self._collect_digests()
+        if self._learners.initial_state is None:
             return ""
         problem = self._save()  # first, so that a resumed run does not see the final validation
-        if run.learners.able():
+        if self._learners.able():
             validated = self._validate()
             failure = SLOW_VALIDATION
         else:
             validated = False
             failure = "No learner was left to validate."
-        if problem or validated or run.stop_asked:
+        if problem or validated or self._is_stopping():
             return problem
         return failure
 
     def _collect_digests(self) -> dict[str, str]:
-        run = self._run
-        digests = summary.collect_digests(run.executor, run.learners.able())
-        if not (digests and run.config.learners.stages):
+        digests = summary.collect_digests(self._executor, self._learners.able())
+        if not (digests and self._config.learners.stages):
             return digests
-        names = [node.name for node in run.training.reducers.nodes] or [*digests]
+        names = [node.name for node in self._training.reducers.nodes] or [*digests]
         return dict.fromkeys(names, *digests.values())  # of the joined stages
 
     def _save(self) -> str:
@@ -138,46 +161,48 @@ class Conclusion:
         checkpointer.finish()
         if not checkpointer.error:
             return ""
-        if checkpointer.saved_step >= self._run.training.steps:
+        if checkpointer.saved_step >= self._training.steps:
             return f"The final checkpoint is incomplete: {checkpointer.error}"
         return f"The final weights were not saved: {checkpointer.error}"
 
     def _validate(self) -> bool:
         """Validate the first and the final weights. Return False if that did not finish."""
-        run = self._run
-        patience_s = 0.0 if run.stop_asked else VALIDATION_PATIENCE * run.config.learners.timeout_s
-        run.losses = run.validator.conclude(
-            run.executor,
-            run.learners.able()[0].node,
-            run.training.steps,
-            run.feed.moments,
-            run.learners.initial_state,
-            within_s=max(RESULT_TIMEOUT_S, patience_s),
-            learners=run.learners,
+        patience_s = (
+            0.0 if self._is_stopping() else VALIDATION_PATIENCE * self._config.learners.timeout_s
         )
-        if run.losses and run.callbacks.can_run():
-            run.callbacks.run(run.learners.able()[0].node, run.training.steps, run.feed.moments)
-            until = run.dispatcher.now() + max(RESULT_TIMEOUT_S, patience_s)
-            while run.callbacks.pending() and run.dispatcher.now() < until:
+        self.losses = self._validator.conclude(
+            self._executor,
+            self._learners.able()[0].node,
+            self._training.steps,
+            self._feed.moments,
+            self._learners.initial_state,
+            within_s=max(RESULT_TIMEOUT_S, patience_s),
+            learners=self._learners,
+        )
+        if self.losses and self._callbacks.can_run():
+            self._callbacks.run(
+                self._learners.able()[0].node, self._training.steps, self._feed.moments
+            )
+            until = self._dispatcher.now() + max(RESULT_TIMEOUT_S, patience_s)
+            while self._callbacks.pending() and self._dispatcher.now() < until:
                 self._turn()
-        run.peaks = summary.peak_memory(run.executor, self._live_actors())
-        has_samples = run.validator.can_validate(run.feed.moments)
+        self.peaks = summary.peak_memory(self._executor, self._live_actors())
+        has_samples = self._validator.can_validate(self._feed.moments)
         if self._checkpointer.best and not has_samples:
             log.warning("There were no validation samples to choose the best checkpoint with.")
-        if run.config.callbacks and not has_samples:
+        if self._config.callbacks and not has_samples:
             log.warning("There were no validation samples to call the callbacks with.")
-        return bool(run.losses) or not has_samples
+        return bool(self.losses) or not has_samples
 
     def _live_actors(self) -> list[ActorHandle]:
-        run = self._run
         return [
-            *(member.node for member in run.learners.able()),
-            *(reader.node for reader in run.ingest.readers.values() if reader.disconnected),
+            *(member.node for member in self._learners.able()),
+            *(reader.node for reader in self._ingest.readers.values() if reader.disconnected),
             *(
                 p.node
-                for p in run.ingest.stream_join.streams
+                for p in self._ingest.stream_join.streams
                 if p.node is not None and p.disconnected
             ),
-            *run.feed.servers,
-            *run.training.reducers.nodes,
+            *self._feed.servers,
+            *self._training.reducers.nodes,
         ]

@@ -1,4 +1,4 @@
-"""The view of a run that checkpointing, resuming and the summary depend on."""
+"""The view of a run that its summary and its monitoring depend on."""
 
 from __future__ import annotations
 

@@ -11,13 +11,14 @@ from typing import Any
 
 from workflow import plugins
 from workflow.driver.base_run import BaseRun
-from workflow.driver.checkpoints import catch_up, ending, resume
+from workflow.driver.checkpoints import catch_up, resume
 from workflow.driver.checkpoints.checkpointer import (
     Checkpointer,
     checkpoint_metadata,
     describe_data,
 )
 from workflow.driver.checkpoints.divergence import CheckpointValidation, find_divergence
+from workflow.driver.checkpoints.ending import Ending, attempt
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
@@ -98,7 +99,9 @@ class Run(BaseRun):
         """Validate a run that failed early, perhaps because its gradients overflowed."""
         with suppress(Exception):  # any part of the run may be missing or broken
             if self.status == "failed" and self.training.steps:
-                validation = CheckpointValidation(self.executor, self.learners, self.validator)
+                validation = CheckpointValidation(
+                    self.executor, self.learners, self.validator, self.plan.model
+                )
                 return validation.after_failure(self.learners.able()[0].node, self.feed.moments)
         return {}
 
@@ -137,30 +140,71 @@ class Run(BaseRun):
         facts = self._saved.facts if self._saved else None
         if self._saved is not None:
             self._restoring = True
-            resume.restore(self, self._saved)
+            self._restore_data(self._saved)
+            resume.restore_learners(self._data_path, self.training, self.plan, self._saved)
             self._restoring = False
             if not self._saved.complete:
                 self._catch_up(self._saved)
             self._faults.resume(self.training.steps)
-        checkpointer = self.checkpointer = Checkpointer(self, facts)
+        checkpointer = self.checkpointer = Checkpointer(
+            self._data_path,
+            self._totals,
+            inline=self.inline,
+            plan=self.plan,
+            folder=self.folder,
+            training=self.training,
+            callbacks=self.callbacks,
+            has_ended=lambda: self.status == "ended",
+            resumed=facts,
+        )
+        ending = Ending(
+            self._data_path.driver,
+            self.training,
+            self.feed,
+            checkpointer,
+            inline=self.inline,
+            make_factory=self._factory_on,
+        )
         leave = partial(self._leave_stream, self.executor)
         try:
             self._scaler = Scaler(self.plan, self.folder, self.training)
             self._loop()
             if self.learners.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
-            Conclusion(self, checkpointer, leave=leave, watch_faults=self._faults.turn).carry_out()
+            ending.save_weights()
+            self._conclude(checkpointer, leave)
         except (Exception, SystemExit) as e:
             self._stop.waiting = False
-            ending.save_after_error(
-                self, checkpointer, e, leave=leave, feed_failed=self._feed_failed
-            )
+            ending.save_after_error(e, leave=leave, feed_failed=self._feed_failed)
             raise
         except KeyboardInterrupt as e:
             if not isinstance(e, StopWaiting):
-                ending.save_after_abort(self, checkpointer)
+                ending.save_after_abort()
             raise
-        ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))
+        attempt(partial(checkpointer.give_up_rest, checkpointer.error))
+
+    def _factory_on(self, executor: Executor) -> ActorFactory:
+        return ActorFactory(executor, self.plan, self.source.make_reader(), self.folder)
+
+    def _conclude(self, checkpointer: Checkpointer, leave: Callable[[], None]) -> None:
+        conclusion = Conclusion(
+            self._data_path,
+            self.training,
+            checkpointer,
+            config=self.config,
+            callbacks=self.callbacks,
+            is_stopping=lambda: bool(self.stop_asked),
+            leave=leave,
+            watch_faults=self._faults.turn,
+        )
+        try:
+            problem = conclusion.carry_out()
+        finally:
+            self.losses = conclusion.losses
+            self.digests = conclusion.digests
+            self.peaks = conclusion.peaks
+        if problem:
+            self.fail(problem)
 
     def _check_model(self) -> None:
         """Warn if the model that is resumed, or that of `init_from`, is no longer the same."""

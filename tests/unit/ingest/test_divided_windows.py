@@ -302,7 +302,9 @@ def test_a_box_that_blows_up_costs_only_its_own_windows(added_singly):
         frames[5] = changed(frames[5], "u", lambda u, i=i: u * (1e6 if i == 7 else 1))
         windows.add(frames)
     windows.finish()
-    dropped = [(item.key.iteration, item.key.box) for r in windows.results[1:] for item in r.dropped]
+    dropped = [
+        (item.key.iteration, item.key.box) for r in windows.results[1:] for item in r.dropped
+    ]
     assert dropped == [(7, 5), (8, 5)]
     assert set(added_singly) == {0, 1, 2, 7}
 

@@ -3,6 +3,8 @@
 A checkpoint is a snapshot of the run's data between two training steps (see
 `workflow.driver.checkpoints.snapshot`), with the state of the reducers and of one learner.
 
+Training pauses while that learner copies its state. The others make the self-check meanwhile.
+
 If the best checkpoint is kept, training waits for each comparison. Replay first draws exactly
 `replay.prefetch` steps ahead, so that the validation samples and statistics, and with them the
 result, do not depend on timing.
@@ -16,7 +18,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -26,9 +28,11 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from workflow.config.loader import Config
 from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.divergence import (
     FAILED_S,
     CheckpointValidation,
@@ -37,12 +41,18 @@ from workflow.driver.checkpoints.divergence import (
 )
 from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter
 from workflow.driver.checkpoints.storage import Storage
-from workflow.driver.context import RunContext
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.protocols import SELF_CHECK
-from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, RefList, gather_results
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    Executor,
+    ItemFetcher,
+    RefList,
+    gather_results,
+)
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     BEST,
@@ -56,7 +66,9 @@ from workflow.state.checkpoint import (
     write_weights,
 )
 from workflow.state.frame_writer import run_here
-from workflow.training.membership.weight_agreement import DISPUTED
+from workflow.training.membership.weight_agreement import DISPUTED, Shortcut
+from workflow.training.protocols import ModelTrainer
+from workflow.training.validation.callbacks import CallbackScheduler
 from workflow.types import Array
 from workflow.utils.prefixes import with_prefixes
 
@@ -74,7 +86,7 @@ class RunSnapshot(DataSnapshot):
     weights: Any  # reference to a learner's state
     request: Any = None  # the call that returns it
     losses: LossCalls = field(default_factory=LossCalls)
-    scored: set[str] = field(default_factory=set)  # digests of the other learners in `losses`
+    helpers: dict[str, str] = field(default_factory=dict)  # digests of others that did any work
     check: ActorFuture | None = None  # returns the entry of the model's self-check
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
     interim: bool = False  # the run stops between two of its regular comparisons
@@ -97,7 +109,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     """Schedules and writes the checkpoints of one run.
 
     Args:
-        run: The run.
+        data: See `SnapshotWriter`, also for `totals` and `inline`.
+        plan: The run's config and plug-ins.
+        folder: The run folder.
+        training: Has the learners and the reducers.
+        callbacks: Supply the criterion for the best checkpoint, if the config says so.
+        has_ended: Returns whether the run is over because its data is.
         resumed: The metadata of the checkpoint that it continues.
 
     Attributes:
@@ -107,44 +124,63 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         frames_in_driver: Whether to write frames without the helpers on the shards' nodes.
     """
 
-    def __init__(self, run: RunContext, resumed: Mapping[str, Any] | None = None) -> None:
-        super().__init__(run)
-        steps = run.training.steps
-        self._run = run
-        self._every = run.config.learners.checkpoint_every
+    def __init__(
+        self,
+        data: DataPath,
+        totals: Callable[[], Mapping[str, Any]],
+        *,
+        inline: bool,
+        plan: Plan,
+        folder: Path,
+        training: ModelTrainer,
+        callbacks: CallbackScheduler,
+        has_ended: Callable[[], bool],
+        resumed: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(data, totals, inline=inline)
+        steps = training.steps
+        self._plan = plan
+        self._config = plan.config
+        self._folder = folder
+        self._training = training
+        self._learners = training.learners
+        self._has_ended = has_ended
+        self._every = self._config.learners.checkpoint_every
         self._taken = steps // self._every
-        self._validation = CheckpointValidation(run.executor, run.learners, run.validator)
+        self._validation = CheckpointValidation(
+            self._executor, self._learners, data.validator, plan.model
+        )
         self.best: BestCheckpoint | None = None
-        if run.config.validation.ranks_checkpoints:
+        if self._config.validation.ranks_checkpoints:
             self.best = BestCheckpoint(
-                run.config,
-                run.folder,
+                self._config,
+                self._folder,
                 resumed or {},
-                executor=run.executor,
-                learners=run.learners,
-                validator=run.validator,
-                callbacks=run.callbacks,
+                executor=self._executor,
+                learners=self._learners,
+                validator=self._data.validator,
+                callbacks=callbacks,
             )
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
         # Otherwise the draws, or what the checkpoint decides, depend on the steps before it.
         self._replay_leads = not (
-            run.inline
+            self._inline
             or self.best
-            or run.config.callbacks
-            or run.feed.wants_losses
-            or run.feed.pacing.most
+            or self._config.callbacks
+            or self._feed.wants_losses
+            or self._feed.pacing.most
         )
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
         self._writing_step = steps
         self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
         self.saved_step = steps
-        self.storage = Storage(run.folder)
+        self.storage = Storage(self._folder)
         self.frames_in_driver = False
 
     def due(self) -> bool:
-        return super().due() and self._run.learners.prepared()
+        return super().due() and self._learners.prepared()
 
     def compares(self) -> bool:
         """Return whether training must wait for a comparison with the best checkpoint."""
@@ -152,13 +188,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def awaits_replay(self) -> bool:
         """Return whether a due comparison waits for replay to draw ahead."""
-        run = self._run
-        if self.best is None or run.feed.pacing.most or not self.due():
+        if self.best is None or self._feed.pacing.most or not self.due():
             return False
-        ahead = run.config.replay.prefetch
-        if len(run.feed.peek(ahead)) == ahead:
+        ahead = self._config.replay.prefetch
+        if len(self._feed.peek(ahead)) == ahead:
             return False
-        return bool(run.ingest.ready) or not run.ingest.over()
+        return bool(self._data.ingest.ready) or not self._data.ingest.over()
 
     def turn(self) -> None:
         if self._writing is not None and self.best:
@@ -180,7 +215,6 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             wait([self._writing])
         if weights.step <= self.saved_step:
             return
-        run = self._run
         write = partial(
             write_weights,
             step=weights.step,
@@ -191,16 +225,16 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self.storage.await_folder()
         try:
             self.storage.require_folder()
-            path = write(run.folder / "checkpoints")
+            path = write(self._folder / "checkpoints")
         except CheckpointError as e:
             self._refuse(e)
             self.storage.save_elsewhere(weights.step, write)
             return
         self.saved_step = weights.step
         self._only_weights = weights
-        run.journal.write("checkpoint/weights", value=path.name, step=weights.step)
+        self._journal.write("checkpoint/weights", value=path.name, step=weights.step)
         if reference is not None:
-            run.learners.keep(weights.step, self._lasting(reference, weights.state))
+            self._learners.keep(weights.step, self._lasting(reference, weights.state))
 
     def save_unwritten(self) -> None:
         """Write the weights of the last checkpoint that was abandoned, if a majority had them."""
@@ -208,9 +242,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self.wait()
         if (snapshot := self._unwritten) is None or snapshot.step <= self.saved_step:
             return
-        if not (snapshot.digest and self._run.executor.wait([snapshot.request], 0.0)):
+        if not (snapshot.digest and self._executor.wait([snapshot.request], 0.0)):
             return
-        state = self._run.executor.fetch(snapshot.weights)
+        state = self._executor.fetch(snapshot.weights)
         if digest_of_weights(state) == snapshot.digest:
             self.save_weights(Weights(step=snapshot.step, state=state, moments=snapshot.moments))
 
@@ -224,24 +258,25 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self.wait()
         if (weights := self._only_weights) is None:
             return
-        run = self._run
         verdict = {}
         with suppress(Exception):
-            if (source := run.learners.source()) is not None:
-                awaited = {DIGEST: run.executor.call(source.node, "digest")}
-                results = gather_results(run.executor, awaited, within_s=FAILED_S)
+            if (source := self._learners.source()) is not None:
+                awaited = {DIGEST: self._executor.call(source.node, "digest")}
+                results = gather_results(self._executor, awaited, within_s=FAILED_S)
                 if results[DIGEST] == digest_of_weights(weights.state):
                     losses = self._validation.after_failure(source.node, weights.moments)
                     verdict = checkpoint_verdict(losses)
         with suppress(OnlyWeightsSaved):
             write_checkpoint(
-                run.folder / "checkpoints",
+                self._folder / "checkpoints",
                 step=weights.step,
                 state=weights.state,
                 moments=weights.moments,
                 facts=self._facts_of(weights) | verdict | {INCOMPLETE: why},
-                keep=run.config.learners.keep_checkpoints,
-                rest=lambda: ResumeState(arrays=with_prefixes({"held_out": run.validator.state()})),
+                keep=self._config.learners.keep_checkpoints,
+                rest=lambda: ResumeState(
+                    arrays=with_prefixes({"held_out": self._data.validator.state()})
+                ),
             )
         self._only_weights = None
         log.warning(
@@ -251,94 +286,100 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def wait(self) -> None:
         super().wait()
         if self._verified is not None:  # here, so that it cannot change during a rollback
-            self._run.learners.keep(*self._verified)
+            self._learners.keep(*self._verified)
             self._verified = None
 
     # ------------------------------------------------------------ internals
 
     def _overdue(self) -> bool:
-        steps = self._run.training.steps
+        steps = self._training.steps
         retry = steps > self._writing_step and self.storage.retry_due()
         return steps // self._every > self._taken or retry
 
     def _take_replay_early(self) -> None:
         """Let replay take its part of the next checkpoint, and draw for the steps after it."""
-        run = self._run
-        steps = run.training.steps
+        steps = self._training.steps
         step = (steps // self._every + 1) * self._every
         if not self._replay_leads or self._busy() or self._overdue():
             return
-        is_last = step >= (run.config.limits.max_steps or math.inf)
-        if not (is_last or run.feed.snapshot_for(step)) and run.feed.can_take_snapshot(step):
+        is_last = step >= (self._config.limits.max_steps or math.inf)
+        if not (is_last or self._feed.snapshot_for(step)) and self._feed.can_take_snapshot(step):
             self._take_replay(step)
 
     def _can_take(self) -> bool:
-        run = self._run
-        if not run.training.between_steps() or not run.learners.able():
+        if not self._training.between_steps() or not self._learners.able():
             return False
-        return not (self.awaits_replay() or run.learners.loading())
+        return not (self.awaits_replay() or self._learners.loading())
 
     def _can_take_final(self) -> bool:
-        return bool(self._run.learners.able())
+        return bool(self._learners.able())
 
     def _facts_of(self, weights: Weights) -> dict[str, Any]:
         ranking = self.best.ranking if self.best else None
         return (
-            checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
-            | describe_data(self._run.ingest)
+            checkpoint_metadata(self._plan, digest_of_weights(weights.state))
+            | describe_data(self._data.ingest)
             | ({BEST: ranking.fields()} if ranking else {})
         )
 
     def _lasting(self, reference: Any, state: Mapping[str, Array]) -> Any:
         """Return a reference that outlives the learner's machine, if the store has room for it."""
-        if self._run.config.cluster.address is not None:
+        if self._config.cluster.address is not None:
             with suppress(BillowError):
-                return self._run.executor.keep(state)
+                return self._executor.keep(state)
         return reference
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
-        run = self._run
         self._taken = data.step // self._every
-        source = run.learners.source() or run.learners.able()[0]
-        request = request_state(run, source.node)
+        source = self._learners.source() or self._learners.able()[0]
+        request = request_state(self._executor, self._training, source.node)
         snapshot = RunSnapshot(
             **vars(data),
             weights=request.reference,
             request=request,
             source=source.name,
-            server_bytes=_copied_bytes_per_server(run),
-            facts=describe_data(run.ingest),
-            check=self._request_check(source.node),
+            server_bytes=_copied_bytes_per_server(self._data, self._config),
+            facts=describe_data(self._data.ingest),
         )
+        others = [name for name in self._learners.in_step() if name != source.name]
+        checker = self._learners.members[others[0]] if others and not final else source
+        snapshot.check = self._request_check(checker.node)  # while the source copies its state
         if final:
             snapshot.losses = self._validation.alone(source.node, data.moments)
         else:
             snapshot.losses = self._validation.shared(source.node, data.step, data.moments)
         if self.best:
             snapshot.rivals = self.best.request(source.node, data.step, data.moments)
-            snapshot.interim = final and run.status != "ended"
+            snapshot.interim = final and not self._has_ended()
             if snapshot.interim:
                 regular = self.best.ranking
                 snapshot.facts = {**snapshot.facts, REGULAR_BEST: regular and regular.fields()}
-        snapshot.nodes = run.training.reducers.state()
+        snapshot.nodes = self._training.reducers.state()
         snapshot.waiting.add(DIGEST)
-        snapshot.waiting.update(snapshot.losses.learners() - {source.name})
-        run.learners.agreed(
-            partial(self._digest_arrived, snapshot), partial(self._learner_finished, snapshot)
+        helpers = (snapshot.losses.learners() | {checker.name}) - {source.name}
+        snapshot.waiting.update(helpers)
+        is_hurried = others and not (final or self.best)  # training goes on, and has a majority
+        self._learners.agreed(
+            partial(self._digest_arrived, snapshot),
+            partial(self._learner_finished, snapshot),
+            Shortcut(source=source.name, awaited=helpers) if is_hurried else None,
         )
-        self._expect(snapshot, source.node)
-        for reducer in run.training.reducers.nodes:
+        self._expect(snapshot, source.node, self._learners.silent_s)
+        for reducer in self._training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
         return snapshot
 
     def _request_check(self, learner: ActorHandle) -> ActorFuture | None:
-        if not hasattr(self._run.plan.learner, SELF_CHECK):
+        if not hasattr(self._plan.learner, SELF_CHECK):
             return None
-        return self._run.learners.validate(learner, SELF_CHECK)
+        return self._learners.validate(learner, SELF_CHECK)
 
-    def _check_of(self, call: ActorFuture | None) -> dict[str, Any]:
-        with suppress(Exception):  # it must not cost the checkpoint
-            return dict(self._run.executor.fetch(call.reference)) if call else {}
+    def _check_of(self, snapshot: RunSnapshot, digest: str) -> dict[str, Any]:
+        """Return the metadata of the self-check, unless it was made with other weights."""
+        call = snapshot.check
+        if call is not None and snapshot.helpers.get(call.node.name, digest) == digest:
+            with suppress(Exception):  # it must not cost the checkpoint
+                return dict(self._executor.fetch(call.reference))
         return {}
 
     def _digest_arrived(self, snapshot: RunSnapshot, digest: str) -> None:
@@ -348,15 +389,15 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._arrived(snapshot, DIGEST)
 
     def _learner_finished(self, snapshot: RunSnapshot, name: str, digest: str) -> None:
-        if name in snapshot.waiting:  # its digest follows its share of the losses
-            snapshot.scored.add(digest)
+        if name in snapshot.waiting:  # its reply follows its work
+            snapshot.helpers[name] = digest
             self._arrived(snapshot, name)
 
     def _verdict(self, snapshot: RunSnapshot, digest: str) -> dict[str, Any]:
         """Return the metadata on the validation loss, unless a learner scored other weights."""
-        if snapshot.scored - {digest}:
+        if any(snapshot.helpers.get(name, digest) != digest for name in snapshot.losses.learners()):
             return {}
-        return checkpoint_verdict(snapshot.losses.results(self._run.executor))
+        return self._validation.verdict(snapshot.losses)
 
     def _start_write(self, snapshot: RunSnapshot) -> None:
         self._writing_step = snapshot.step
@@ -366,20 +407,19 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if snapshot is self._snapshot:
             self._taken -= 1  # the next one is due at once
         super()._failed(snapshot, node, error)
-        self._run.learners.lose(node, error)
-        self._run.training.reducers.lose(node, error)
+        self._learners.lose(node, error)
+        self._training.reducers.lose(node, error)
 
     def _write(self, snapshot: RunSnapshot) -> None:
-        run = self._run
         began = time.monotonic()
         self._refused = True
         try:
-            state = run.executor.fetch(snapshot.weights)
+            state = self._executor.fetch(snapshot.weights)
             digest = digest_of_weights(state)
             if snapshot.digest == DISPUTED:  # the next step resolves it
                 raise CheckpointError("The learners' weights differ, and no majority agrees.")
             if digest != (snapshot.digest or digest):
-                run.learners.doubt(snapshot.source)
+                self._learners.doubt(snapshot.source)
                 raise CheckpointError(
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
@@ -389,20 +429,20 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 step=snapshot.step,
                 state=state,
                 moments=snapshot.moments,
-                facts=checkpoint_metadata(run.plan, digest)
+                facts=checkpoint_metadata(self._plan, digest)
                 | dict(snapshot.facts)
-                | self._check_of(snapshot.check)
+                | self._check_of(snapshot, digest)
                 | self._verdict(snapshot, digest)
                 | ({BEST: ranking.fields()} if ranking else {}),
-                keep=run.config.learners.keep_checkpoints,
+                keep=self._config.learners.keep_checkpoints,
                 rest=partial(self._rest, snapshot),
                 run_tasks=run_here if self.frames_in_driver else self._shard_io.run,
             )
         except OnlyWeightsSaved as e:
             self._written(snapshot, ranking, state)
             self._refuse(e)
-            name = checkpoint_path(run.folder, snapshot.step).name
-            run.journal.write("checkpoint/weights", value=name, step=snapshot.step)
+            name = checkpoint_path(self._folder, snapshot.step).name
+            self._journal.write("checkpoint/weights", value=name, step=snapshot.step)
             self._refused = isinstance(e.__cause__, BillowError)  # another attempt may succeed
             if not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
                 model_error = model_error or e.__cause__
@@ -415,7 +455,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._refused = False
         self.error = ""
         self._written(snapshot, ranking, state)
-        run.journal.write(
+        self._journal.write(
             "checkpoint/written",
             value=path.name,
             step=snapshot.step,
@@ -430,7 +470,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Call `write_checkpoint`, and note whether the weights are on disk."""
         try:
             self.storage.require_folder()
-            path = write_checkpoint(self._run.folder / "checkpoints", **contents)
+            path = write_checkpoint(self._folder / "checkpoints", **contents)
         except OnlyWeightsSaved:
             self.storage.note_success()
             raise
@@ -463,7 +503,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             return self.best.ranking, e
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
-        executor = self._run.executor
+        executor = self._executor
         on_nodes = []
         if snapshot.server_bytes >= NODE_BYTES and len(snapshot.replay) > 1:
             on_nodes = [
@@ -477,20 +517,19 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
 
 
-def _copied_bytes_per_server(run: RunContext) -> int:
+def _copied_bytes_per_server(data: DataPath, config: Config) -> int:
     """Estimate the size of a replay server's samples, or return 0 if it has references."""
-    if run.feed.by_reference:
+    if data.feed.by_reference:
         return 0
-    replay = run.config.replay
-    inserted = max(1, run.feed.pacing.samples)
-    held = min(inserted, run.config.parts * (replay.recent + replay.reservoir))
-    return run.ledger.bytes.kept * held // inserted // len(run.feed.servers)
+    inserted = max(1, data.feed.pacing.samples)
+    held = min(inserted, config.parts * (config.replay.recent + config.replay.reservoir))
+    return data.driver.ledger.bytes.kept * held // inserted // len(data.feed.servers)
 
 
-def request_state(run: RunContext, learner: ActorHandle) -> ActorFuture:
+def request_state(executor: Executor, training: ModelTrainer, learner: ActorHandle) -> ActorFuture:
     """Ask a learner for its state, completed by any shards of the optimizer or of stages."""
-    shares = run.training.reducers.shares()
-    return run.executor.call(learner, "state", *([RefList(shares)] if shares else []))
+    shares = training.reducers.shares()
+    return executor.call(learner, "state", *([RefList(shares)] if shares else []))
 
 
 def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:

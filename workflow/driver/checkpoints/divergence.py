@@ -7,8 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from workflow.model_abilities import wants_context
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
 from workflow.state.divergence import has_diverged
@@ -21,12 +22,26 @@ LOSS = "held_out_loss"  # key of checkpoint.json
 FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 
+class Conditions(NamedTuple):
+    """What a loss depends on besides the weights: the validation samples and the statistics."""
+
+    sample_set: int
+    moments: Mapping[str, Array]
+
+
 @dataclass(frozen=True)
 class LossCalls:
-    """The calls that share the validation of the initial and of the present weights."""
+    """The calls that share the validation of the initial and of the present weights.
+
+    Attributes:
+        known_first: In place of `first`, the result of an earlier checkpoint that still holds.
+        conditions: Those of the initial loss.
+    """
 
     first: Sequence[ActorFuture] = ()
     last: Sequence[ActorFuture] = ()
+    known_first: Terms | None = None
+    conditions: Conditions | None = None
 
     def learners(self) -> set[str]:
         """Return the names of the learners that take part."""
@@ -38,19 +53,27 @@ class LossCalls:
         def mean(calls: Sequence[ActorFuture]) -> Terms:
             return WindowLosses.join([executor.fetch(call.reference) for call in calls]).mean()
 
-        if self.first and self.last:
+        if (self.first or self.known_first) and self.last:
             with suppress(Exception):  # an error in the model must not cost the checkpoint
-                return {"first": mean(self.first), "last": mean(self.last)}
+                return {"first": self.known_first or mean(self.first), "last": mean(self.last)}
         return {}
 
 
 class CheckpointValidation:
-    """Has the learners score their weights, and the initial ones on the same samples."""
+    """Has the learners score their weights, and the initial ones on the same samples.
 
-    def __init__(self, executor: Executor, learners: LearnerGroup, validator: Validator) -> None:
+    The initial loss is kept until the samples change or the statistics drift. A model that takes a
+    context may weigh its terms by the step, so its initial loss is never kept.
+    """
+
+    def __init__(
+        self, executor: Executor, learners: LearnerGroup, validator: Validator, model: object
+    ) -> None:
         self._executor = executor
         self._learners = learners
         self._validator = validator
+        self._keeps_first = not wants_context(model)
+        self._first: tuple[Conditions, Terms] | None = None
 
     def shared(self, source: ActorHandle, step: int, moments: Mapping[str, Array]) -> LossCalls:
         """Divide the work among all learners, sparing the `source`, which copies its state.
@@ -63,7 +86,25 @@ class CheckpointValidation:
             return self.alone(source, moments)
         periodic = self._validator.watch(self._executor, learners, step, moments)
         others = [node for node in in_step if node is not source]
-        return self._request(others or [source], moments, periodic)
+        return self._request(others or [source], moments, periodic, self._still_valid(moments))
+
+    def _still_valid(self, moments: Mapping[str, Array]) -> tuple[Conditions, Terms] | None:
+        if self._first is None:
+            return None
+        conditions, _ = self._first
+        has_same_samples = conditions.sample_set == self._validator.sample_set()
+        if has_same_samples and self._validator.are_comparable(conditions.moments, moments):
+            return self._first
+        return None
+
+    def verdict(self, calls: LossCalls) -> dict[str, Any]:
+        """Return the checkpoint metadata for completed calls, and keep their initial loss."""
+        losses = calls.results(self._executor)
+        verdict = checkpoint_verdict(losses)
+        self._first = None
+        if self._keeps_first and calls.conditions and losses and not verdict[DIVERGED]:
+            self._first = calls.conditions, losses["first"]
+        return verdict
 
     def alone(self, learner: ActorHandle, moments: Mapping[str, Array]) -> LossCalls:
         """Give all of the work to one learner."""
@@ -81,14 +122,22 @@ class CheckpointValidation:
         nodes: Sequence[ActorHandle],
         moments: Mapping[str, Array],
         periodic: Sequence[ActorFuture],
+        known: tuple[Conditions, Terms] | None = None,
     ) -> LossCalls:
         initial = self._learners.initial_state
         if initial is None or not self._validator.can_validate(moments):
             return LossCalls()
+        if known and periodic:
+            return LossCalls(last=periodic, conditions=known[0], known_first=known[1])
         request = self._validator.periodic_request(moments)
         share = partial(share_losses, self._executor, self._learners, request=request)
-        # In a large group, the last learners have no share of the present weights.
-        return LossCalls(first=share(nodes[::-1], state=initial), last=periodic or share(nodes))
+        if known:
+            return LossCalls(last=share(nodes), conditions=known[0], known_first=known[1])
+        return LossCalls(
+            first=share(nodes[::-1], state=initial),  # the last ones have the least else to do
+            last=periodic or share(nodes),
+            conditions=Conditions(self._validator.sample_set(), moments),
+        )
 
 
 def checkpoint_verdict(losses: Mapping[str, Terms]) -> dict[str, Any]:

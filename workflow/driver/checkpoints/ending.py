@@ -16,12 +16,13 @@ from typing import Any
 from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights, request_state
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
-from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
 from workflow.protocols import LAST_STEP
-from workflow.runtime.dispatcher import TURN_S
-from workflow.runtime.executor import InlineExecutor, gather_results
+from workflow.runtime.dispatcher import TURN_S, DriverContext
+from workflow.runtime.executor import Executor, InlineExecutor, gather_results
+from workflow.training.protocols import ModelTrainer
+from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.types import Array
 from workflow.utils.tracebacks import describe_error
 
@@ -37,73 +38,169 @@ CHANGES_WEIGHTS = LOADS_STATE | {"apply", "take_weights", "advance"}
 CHANGES_REPLAY = frozenset({"serve", "discard_lost"})
 
 
-def save_weights(run: RunContext, checkpointer: Checkpointer) -> None:
-    """Save the weights of a run that ends between two steps. Errors of the run propagate."""
-    if run.learners.initial_state is None or run.training.steps <= checkpointer.saved_step:
-        return
-    run.learners.close()
-    if found := _Collector(run, tolerant=False).collect():
-        state, reference = found
-        weights = Weights(step=run.training.steps, state=state, moments=run.feed.moments)
-        checkpointer.save_weights(weights, reference)
-
-
-def save_after_error(
-    run: RunContext,
-    checkpointer: Checkpointer,
-    error: BaseException,
-    *,
-    leave: Callable[[], None],
-    feed_failed: bool,
-) -> None:
-    """Save as much as is intact. This raises no error of its own.
+class Ending:
+    """Saves a run that ends, in whichever way.
 
     Args:
-        run: The run.
-        checkpointer: Its checkpointer.
-        error: What ended the run.
-        leave: Disconnects the readers.
-        feed_failed: Whether the error interrupted an insertion into replay.
+        driver: The run's shared services.
+        training: Has the learners.
+        feed: Has the statistics, and replay.
+        checkpointer: Writes the files.
+        inline: Whether all actors run in the driver's thread.
+        make_factory: Returns what starts the run's actors on another executor.
     """
-    if run.learners.initial_state is None:
-        return
-    checkpointer.frames_in_driver = True  # Ray may be unable to start a helper
-    collector = _Collector(run, tolerant=True)
-    why = "no healthy learner was left"
-    attempt(run.learners.close)
-    if found := attempt(collector.collect):
-        state = found[0]
-        attempt(run.training.abandon_step)
-        learned = int(state[LAST_STEP]) + 1 if LAST_STEP in state else None
-        why = _why_miscounted(run, learned)
-        step = learned if why and learned is not None else run.training.steps
-        weights = Weights(step=step, state=state, moments=run.feed.moments)
-        attempt(partial(checkpointer.save_weights, weights))
-    elif weights := attempt(partial(_from_optimizer_shards, run, checkpointer.saved_step)):
-        attempt(partial(checkpointer.save_weights, weights))
-    attempt(checkpointer.save_unwritten)
-    if not checkpointer.lacks_rest():
-        return
-    if not why:
-        attempt(leave)
-        attempt(run.feed.discard_lost)
-        collector.wait(lambda: not run.dispatcher.busy(), SETTLE_S)
-        why = _why_replay_is_unusable(run, feed_failed)
-    if not why:
-        attempt(checkpointer.finish)
-        why = checkpointer.error
-    attempt(partial(checkpointer.give_up_rest, f"{why} after {type(error).__name__}"))
 
+    def __init__(
+        self,
+        driver: DriverContext,
+        training: ModelTrainer,
+        feed: BatchScheduler,
+        checkpointer: Checkpointer,
+        *,
+        inline: bool,
+        make_factory: Callable[[Executor], ActorFactory],
+    ) -> None:
+        self._driver = driver
+        self._training = training
+        self._learners = training.learners
+        self._feed = feed
+        self._checkpointer = checkpointer
+        self._inline = inline
+        self._make_factory = make_factory
 
-def save_after_abort(run: RunContext, checkpointer: Checkpointer) -> None:
-    """Save only the weights, after a second Ctrl-C. This raises no error of its own."""
-    if run.learners.initial_state is None:
-        return
-    log.warning("Aborting: saving only the weights. Press Ctrl-C again to lose them.")
-    checkpointer.storage.waits = False
-    if weights := attempt(partial(_ask_directly, run)):
-        attempt(partial(checkpointer.save_weights, weights))
-    attempt(checkpointer.save_unwritten)
+    def save_weights(self) -> None:
+        """Save the weights of a run that ends between two steps. Errors of the run propagate."""
+        if (
+            self._learners.initial_state is None
+            or self._training.steps <= self._checkpointer.saved_step
+        ):
+            return
+        self._learners.close()
+        if found := _Collector(
+            self._driver, self._training, inline=self._inline, tolerant=False
+        ).collect():
+            state, reference = found
+            weights = Weights(step=self._training.steps, state=state, moments=self._feed.moments)
+            self._checkpointer.save_weights(weights, reference)
+
+    def save_after_error(
+        self,
+        error: BaseException,
+        *,
+        leave: Callable[[], None],
+        feed_failed: bool,
+    ) -> None:
+        """Save as much as is intact. This raises no error of its own.
+
+        Args:
+            error: What ended the run.
+            leave: Disconnects the readers.
+            feed_failed: Whether the error interrupted an insertion into replay.
+        """
+        if self._learners.initial_state is None:
+            return
+        self._checkpointer.frames_in_driver = True  # Ray may be unable to start a helper
+        collector = _Collector(self._driver, self._training, inline=self._inline, tolerant=True)
+        why = "no healthy learner was left"
+        attempt(self._learners.close)
+        if found := attempt(collector.collect):
+            state = found[0]
+            attempt(self._training.abandon_step)
+            learned = int(state[LAST_STEP]) + 1 if LAST_STEP in state else None
+            why = self._why_miscounted(learned)
+            step = learned if why and learned is not None else self._training.steps
+            weights = Weights(step=step, state=state, moments=self._feed.moments)
+            attempt(partial(self._checkpointer.save_weights, weights))
+        elif weights := attempt(self._from_optimizer_shards):
+            attempt(partial(self._checkpointer.save_weights, weights))
+        attempt(self._checkpointer.save_unwritten)
+        if not self._checkpointer.lacks_rest():
+            return
+        if not why:
+            attempt(leave)
+            attempt(self._feed.discard_lost)
+            collector.wait(lambda: not self._driver.dispatcher.busy(), SETTLE_S)
+            why = self._why_replay_is_unusable(feed_failed)
+        if not why:
+            attempt(self._checkpointer.finish)
+            why = self._checkpointer.error
+        attempt(partial(self._checkpointer.give_up_rest, f"{why} after {type(error).__name__}"))
+
+    def save_after_abort(self) -> None:
+        """Save only the weights, after a second Ctrl-C. This raises no error of its own."""
+        if self._learners.initial_state is None:
+            return
+        log.warning("Aborting: saving only the weights. Press Ctrl-C again to lose them.")
+        self._checkpointer.storage.waits = False
+        if weights := attempt(self._ask_directly):
+            attempt(partial(self._checkpointer.save_weights, weights))
+        attempt(self._checkpointer.save_unwritten)
+
+    def _ask_directly(self) -> Weights | None:
+        """Get the majority's weights without the dispatcher, whose handlers were interrupted."""
+        nodes = {node.name: node for node in self._learners.evaluators()}
+        calls = {name: self._driver.executor.call(node, "digest") for name, node in nodes.items()}
+        digests = gather_results(self._driver.executor, calls, within_s=SETTLE_S)
+        counts = Counter(digests.values())
+        agreeing = [name for name, digest in digests.items() if 2 * counts[digest] > len(digests)]
+        for name in agreeing:
+            call = request_state(self._driver.executor, self._training, nodes[name])
+            state = gather_results(self._driver.executor, {name: call}, within_s=SETTLE_S).get(name)
+            if state is None or digest_of_weights(state) != digests[name]:
+                continue
+            if LAST_STEP in state:
+                return Weights(
+                    step=int(state[LAST_STEP]) + 1, state=state, moments=self._feed.moments
+                )
+            if self._training.settled():
+                return Weights(step=self._training.steps, state=state, moments=self._feed.moments)
+        return None
+
+    def _from_optimizer_shards(self) -> Weights | None:
+        """Assemble the weights here if the optimizer is sharded and no learner is left."""
+        newest = self._learners.newest
+        if (
+            newest is None
+            or newest.step < self._checkpointer.saved_step
+            or self._learners.source() is not None
+        ):
+            return None
+        earlier: list[Any] = []
+        self._learners.state(earlier.append)  # without a source, that of the last checkpoint
+        fetch = self._driver.executor.fetch
+        here = InlineExecutor()
+        learner, _ = self._make_factory(here).learner("learner-0")
+        here.result(here.call(learner, "load_state", fetch(earlier[0])))
+        here.result(here.call(learner, "take_weights", newest.step, [*map(fetch, newest.shares)]))
+        moments = [*map(fetch, self._training.reducers.shares())]
+        state = here.result(here.call(learner, "state", moments))
+        return Weights(step=newest.step + 1, state=state, moments=self._feed.moments)
+
+    def _why_miscounted(self, learned: int | None) -> str:
+        """Return why the counters do not match weights that took `learned` steps, or ""."""
+        steps = self._training.steps
+        if learned is None:
+            ahead = "train" in self._driver.dispatcher.unrecorded
+        else:
+            ahead = learned > steps
+        counted = steps == self._learners.steps == self._feed.next_step and not ahead
+        unrecorded = self._driver.dispatcher.unrecorded & CHANGES_WEIGHTS
+        if counted and self._training.between_steps() and not unrecorded:
+            return ""
+        return "a step was unfinished"
+
+    def _why_replay_is_unusable(self, feed_failed: bool) -> str:
+        if (
+            feed_failed
+            or (self._driver.dispatcher.raised | self._driver.dispatcher.unrecorded)
+            & CHANGES_REPLAY
+        ):
+            return "replay was half changed"
+        return (
+            "a replay shard did not respond"
+            if self._driver.dispatcher.waits_for(self._feed.servers)
+            else ""
+        )
 
 
 def attempt(action: Callable[[], Any]) -> Any:
@@ -115,95 +212,40 @@ def attempt(action: Callable[[], Any]) -> Any:
         return None
 
 
-def _ask_directly(run: RunContext) -> Weights | None:
-    """Get the majority's weights without the dispatcher, whose handlers were interrupted."""
-    nodes = {node.name: node for node in run.learners.evaluators()}
-    calls = {name: run.executor.call(node, "digest") for name, node in nodes.items()}
-    digests = gather_results(run.executor, calls, within_s=SETTLE_S)
-    counts = Counter(digests.values())
-    agreeing = [name for name, digest in digests.items() if 2 * counts[digest] > len(digests)]
-    for name in agreeing:
-        call = request_state(run, nodes[name])
-        state = gather_results(run.executor, {name: call}, within_s=SETTLE_S).get(name)
-        if state is None or digest_of_weights(state) != digests[name]:
-            continue
-        if LAST_STEP in state:
-            return Weights(step=int(state[LAST_STEP]) + 1, state=state, moments=run.feed.moments)
-        if run.training.settled():
-            return Weights(step=run.training.steps, state=state, moments=run.feed.moments)
-    return None
-
-
-def _from_optimizer_shards(run: RunContext, saved_step: int) -> Weights | None:
-    """Assemble the weights in the driver if the optimizer is sharded and no learner is left."""
-    newest = run.learners.newest
-    if newest is None or newest.step < saved_step or run.learners.source() is not None:
-        return None
-    earlier: list[Any] = []
-    run.learners.state(earlier.append)  # without a source, that of the last checkpoint
-    fetch = run.executor.fetch
-    here = InlineExecutor()
-    learner, _ = ActorFactory(here, run.plan, run.source.make_reader(), run.folder).learner(
-        "learner-0"
-    )
-    here.result(here.call(learner, "load_state", fetch(earlier[0])))
-    here.result(here.call(learner, "take_weights", newest.step, [*map(fetch, newest.shares)]))
-    moments = [*map(fetch, run.training.reducers.shares())]
-    state = here.result(here.call(learner, "state", moments))
-    return Weights(step=newest.step + 1, state=state, moments=run.feed.moments)
-
-
-def _why_miscounted(run: RunContext, learned: int | None) -> str:
-    """Return why the driver's counters do not match weights that took `learned` steps, or ""."""
-    steps = run.training.steps
-    if learned is None:
-        ahead = "train" in run.dispatcher.unrecorded
-    else:
-        ahead = learned > steps
-    counted = steps == run.learners.steps == run.feed.next_step and not ahead
-    unrecorded = run.dispatcher.unrecorded & CHANGES_WEIGHTS
-    if counted and run.training.between_steps() and not unrecorded:
-        return ""
-    return "a step was unfinished"
-
-
-def _why_replay_is_unusable(run: RunContext, feed_failed: bool) -> str:
-    if feed_failed or (run.dispatcher.raised | run.dispatcher.unrecorded) & CHANGES_REPLAY:
-        return "replay was half changed"
-    return "a replay shard did not respond" if run.dispatcher.waits_for(run.feed.servers) else ""
-
-
 class _Collector:
     """Gets the majority's weights from a closed group. If `tolerant`, it ignores further errors."""
 
-    def __init__(self, run: RunContext, *, tolerant: bool) -> None:
-        self._run = run
+    def __init__(
+        self, driver: DriverContext, training: ModelTrainer, *, inline: bool, tolerant: bool
+    ) -> None:
+        self._driver = driver
+        self._dispatcher = driver.dispatcher
+        self._training = training
+        self._inline = inline
         self._tolerant = tolerant
         self._waited_for_room = False
 
     def collect(self) -> tuple[Mapping[str, Array], Any] | None:
         """Return a learner's state and its reference, or None if no learner has a healthy one."""
-        run = self._run
-        learners = self._run.learners
-        self.wait(run.training.settled, SETTLE_S)
+        learners = self._training.learners
+        self.wait(self._training.settled, SETTLE_S)
         self.wait(
-            lambda: 2 * len(learners.in_step()) >= len(learners.able()), run.config.patience_s
+            lambda: 2 * len(learners.in_step()) >= len(learners.able()), self._driver.patience_s
         )
         for _ in range(ATTEMPTS):
             self.wait(lambda: len(learners.in_step()) == len(learners.able()), LATE_S)
-            if run.dispatcher.raised & CHANGES_WEIGHTS:
+            if self._dispatcher.raised & CHANGES_WEIGHTS:
                 break
-            if (found := self._ask()) and not run.dispatcher.raised & CHANGES_WEIGHTS:
+            if (found := self._ask()) and not self._dispatcher.raised & CHANGES_WEIGHTS:
                 return found
         return None
 
     def _ask(self) -> tuple[Mapping[str, Array], Any] | None:
-        run = self._run
-        learners = self._run.learners
+        learners = self._training.learners
         source = learners.source()
         if source is None or source.name not in learners.in_step():
             return None
-        call = request_state(run, source.node)
+        call = request_state(self._driver.executor, self._training, source.node)
         states: list[Mapping[str, Array]] = []
         majority: list[str] = []
 
@@ -214,10 +256,10 @@ class _Collector:
             else:
                 learners.lose(source.node, error)
 
-        run.dispatcher.expect(call, states.append, failed)
+        self._dispatcher.expect(call, states.append, failed)
         learners.agreed(majority.append)
-        self.wait(lambda: bool(majority) and call not in run.dispatcher, run.config.patience_s)
-        run.dispatcher.forget(call)
+        self.wait(lambda: bool(majority) and call not in self._dispatcher, self._driver.patience_s)
+        self._dispatcher.forget(call)
         if not (states and majority and majority[0]):
             return None
         if digest_of_weights(states[0]) != majority[0]:
@@ -227,15 +269,14 @@ class _Collector:
 
     def wait(self, done: Callable[[], bool], within_s: float) -> None:
         """Handle results until `done`, without starting new work."""
-        run = self._run
-        until = run.dispatcher.now() + within_s
-        errors_left = 2 * len(run.dispatcher) + ATTEMPTS
-        while not done() and run.dispatcher.now() < until and errors_left:
-            if run.inline and not len(run.dispatcher):
+        until = self._dispatcher.now() + within_s
+        errors_left = 2 * len(self._dispatcher) + ATTEMPTS
+        while not done() and self._dispatcher.now() < until and errors_left:
+            if self._inline and not len(self._dispatcher):
                 break
             try:
-                run.dispatcher.turn(TURN_S)
-                run.training.watch()
+                self._dispatcher.turn(TURN_S)
+                self._training.watch()
             except Exception:  # each pending call may raise the same error
                 if not self._tolerant:
                     raise

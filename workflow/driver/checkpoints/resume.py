@@ -1,4 +1,4 @@
-"""Resume a run from a checkpoint: `find`, then `check_compatible`, then `restore`.
+"""Resume a run: `find` a checkpoint, `check_compatible`, `restore_data` and `restore_learners`.
 
 A producer started by the run recomputes from its seed, and a file is read from the beginning. In
 both cases the iterations that the checkpoint covers are skipped. An external live stream continues
@@ -26,18 +26,20 @@ from workflow import plugins, ragged, stored
 from workflow.compat import canonical_specs
 from workflow.config.aliases import current_path, old_key
 from workflow.driver.checkpoints import curriculum
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
-from workflow.driver.context import DataContext, RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
 from workflow.driver.planning.plan import Plan, with_first_rules
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.in_flight import InFlight
 from workflow.ingest.reconcile import stream_generation as stream_generation
 from workflow.monitor import snapshot_folder
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawSamples
+from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import Executor
 from workflow.state import images
 from workflow.state.checkpoint import (
@@ -61,6 +63,7 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
+from workflow.training.protocols import ModelTrainer
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 from workflow.utils.prefixes import with_prefixes
@@ -429,91 +432,99 @@ def is_external_live_stream(plan: Plan) -> bool:
     return plan.config.source.contact is not None and plan.config.source.stream.engine == "sst"
 
 
-def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
-    """Load the state of a checkpoint into a newly built run."""
-    if saved.rest.arrays:
-        restore_data(run, saved)
-    else:
-        if is_external_live_stream(run.plan):
-            drop_unfinished_boxes(run, saved)
-        run.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
+def restore_learners(
+    data: DataPath, training: ModelTrainer, plan: Plan, saved: LoadedCheckpoint
+) -> None:
+    """Load the state of the learners and reducers, after `restore_data`."""
     if saved.complete:
-        run.training.reducers.load_state(partial(arrays_with_prefix, saved))
-    elif is_external_live_stream(run.plan) or saved.unfit_samples:
-        run.feed.moments = saved.moments
+        training.reducers.load_state(partial(arrays_with_prefix, saved))
+    elif is_external_live_stream(plan) or saved.unfit_samples:
+        data.feed.moments = saved.moments
     elif saved.base is not None:  # the data since then is read and measured again
-        run.feed.moments = read_checkpoint(saved.base)[1]
-    run.learners.go_on(saved.facts["step"], run.executor.keep(saved.state))
+        data.feed.moments = read_checkpoint(saved.base)[1]
+    training.learners.go_on(saved.facts["step"], data.driver.executor.keep(saved.state))
 
 
-def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
-    """Load everything but the state of the learners and reducers."""
+def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generation: int) -> int:
+    """Load a checkpoint into the data path of a newly built run.
+
+    Args:
+        data: The parts to restore.
+        plan: The run's config and plug-ins.
+        saved: The checkpoint.
+        generation: The result of `first_generation`.
+
+    Returns:
+        The number of frames that are missing or damaged.
+    """
     arrays = saved.rest.arrays
+    if not arrays:
+        if is_external_live_stream(plan):
+            drop_unfinished_boxes(data.driver, saved)
+        data.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
+        return 0
     if saved.unfit_samples:
         arrays = {name: a for name, a in arrays.items() if not name.startswith(SAMPLES)}
-    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(arrays))
+    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(data.driver.executor).load(arrays))
     saved = dataclasses.replace(saved, rest=loaded)
     plain = saved.rest.plain
     position = saved.rest.plain["position"]
     ledger = arrays_with_prefix(saved, "ledger")
-    ahead = restore_ledger(run.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all)
+    ahead = restore_ledger(
+        data.driver.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all
+    )
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
-        if stream_generation(stream) < run.source.first:  # the others are read and counted again
-            run.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
-    run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
-    if is_external_live_stream(run.plan):
-        drop_unfinished_boxes(run, saved, ahead)
-    run.feed.moments = saved.moments
+        if stream_generation(stream) < generation:  # the others are read and counted again
+            data.driver.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
+    data.driver.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
+    if is_external_live_stream(plan):
+        drop_unfinished_boxes(data.driver, saved, ahead)
+    data.feed.moments = saved.moments
     if not saved.unfit_samples:
-        _restore_samples(run, saved)
-    run.training.load_state(plain["training"])
-    run.ingest.in_flight.resume(position, history=chains.history_length(run.plan.chain))
-    if (ordered := run.ingest.in_flight.ordered) is not None:
+        _restore_samples(data, plan, saved)
+    data.training.load_state(plain["training"])
+    data.ingest.in_flight.resume(position, history=chains.history_length(plan.chain))
+    if (ordered := data.ingest.in_flight.ordered) is not None:
         ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
-    run.began -= plain["wall_s"]
-    run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
-    run.restarts.earlier = plain["restarts"]
-    run.damaged_frames = plain.get("damaged_frames", 0)
-    if saved.unfit_samples:
-        _start_without_samples(run, saved)
-    else:
-        _discard_damaged(run, saved)
+    if not saved.unfit_samples:
+        return _discard_damaged(data, saved, shards=plan.config.parts)
+    _start_without_samples(data, saved, is_live=is_external_live_stream(plan))
+    return 0
 
 
-def _restore_samples(run: DataContext, saved: LoadedCheckpoint) -> None:
-    run.validator.load_state(arrays_with_prefix(saved, "held_out"))
+def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> None:
+    data.validator.load_state(arrays_with_prefix(saved, "held_out"))
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
-    run.feed.load_state(
+    data.feed.load_state(
         saved.rest.plain["feed"],
-        {name: batch_from_arrays(arrays, run.plan.normaliser) for name, arrays in batches.items()},
-        [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
+        {name: batch_from_arrays(arrays, plan.normaliser) for name, arrays in batches.items()},
+        [arrays_with_prefix(saved, f"replay/{i}") for i in range(plan.config.parts)],
     )
 
 
-def _start_without_samples(run: DataContext, saved: LoadedCheckpoint) -> None:
-    is_live = is_external_live_stream(run.plan)
+def _start_without_samples(data: DataPath, saved: LoadedCheckpoint, *, is_live: bool) -> None:
     log.warning(
         "NextStep's unroll has changed, so replay and the validation set are filled again from %s. "
         "The losses from step %d on are over another number of steps.",
         *("the next outputs" if is_live else "the start of the source", saved.facts["step"]),
     )
-    run.validator.load_without_samples(arrays_with_prefix(saved, "held_out"))
-    run.feed.load_without_samples(saved.rest.plain["feed"], run.training.steps)
-    run.ingest.in_flight.start_other_windows(rereads=not is_live)
+    data.validator.load_without_samples(arrays_with_prefix(saved, "held_out"))
+    data.feed.load_without_samples(saved.rest.plain["feed"], data.training.steps)
+    data.ingest.in_flight.start_other_windows(rereads=not is_live)
 
 
-def _discard_damaged(run: DataContext, saved: LoadedCheckpoint) -> None:
-    """Count the frames that could not be loaded, and remove their samples from replay."""
+def _discard_damaged(data: DataPath, saved: LoadedCheckpoint, *, shards: int) -> int:
+    """Remove the samples whose frames could not be loaded, and return the number of frames."""
     pieces = stored.pieces_in(saved.rest.arrays.values())
     if not (lost := _count_lost(pieces)):
-        return
+        return 0
     why = f"{lost} of {len(pieces)} frames are missing or damaged"
     log.warning("%s: %s. Their samples are lost.", saved.base or saved.path, why)
-    run.journal.write("checkpoint/damaged", value=lost, why=why)
-    run.damaged_frames += lost
-    if not any(_has_intact_sample(saved, part) for part in range(run.config.parts)):
-        run.feed.cancel_due_steps()
-    run.feed.discard_damaged()
+    data.driver.journal.write("checkpoint/damaged", value=lost, why=why)
+    if not any(_has_intact_sample(saved, part) for part in range(shards)):
+        data.feed.cancel_due_steps()
+    data.feed.discard_damaged()
+    return lost
 
 
 def _count_lost(pieces: Iterable[stored.Piece]) -> int:
@@ -541,7 +552,7 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
 
 
 def drop_unfinished_boxes(
-    run: DataContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
+    driver: DriverContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
 ) -> None:
     """Count as lost the boxes of a live stream that were seen but are not in the checkpoint.
 
@@ -550,7 +561,7 @@ def drop_unfinished_boxes(
     keys = set(ahead)
     position = saved.rest.plain["position"]
     unseen = {(position["stream"], iteration) for iteration in position.get("ahead", ())}
-    for at, event in events_reversed(run.journal.path, ["stream/iteration", "frame/dropped"]):
+    for at, event in events_reversed(driver.journal.path, ["stream/iteration", "frame/dropped"]):
         assigned = event["event"] == "stream/iteration"  # a drop may be logged before that
         boxes = (
             [box for some in event["deal"].values() for box in some] if assigned else event["boxes"]
@@ -562,21 +573,18 @@ def drop_unfinished_boxes(
                 break
             unseen.discard((event["stream"], event["step"]))
     for key in sorted(keys):
-        if key not in run.ledger.entries:
-            run.ledger.produced(key)
-            run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
+        if key not in driver.ledger.entries:
+            driver.ledger.produced(key)
+            driver.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
 
 
-def count_gap(run: DataContext) -> None:
+def count_gap(driver: DriverContext, in_flight: InFlight) -> None:
     """Count as lost the iterations that a live stream sent while the run was stopped.
 
     No reader saw them, so they are inferred from the earlier output period. None are counted if the
     gap is not a multiple of that period.
     """
-    if not is_external_live_stream(run.plan):
-        return
-    in_flight = run.ingest.in_flight
-    entries = run.ledger.entries
+    entries = driver.ledger.entries
     earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
     dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
     # Include iterations that were already dropped.
@@ -590,9 +598,9 @@ def count_gap(run: DataContext) -> None:
     for seen in [Key(s, last, box) for s in sorted(earlier) for box in entries.boxes(s, last)]:
         for iteration in missed:
             key = seen._replace(iteration=iteration)
-            run.ledger.produced(key)
-            run.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
-    run.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
+            driver.ledger.produced(key)
+            driver.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
+    driver.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
 
 
 def stream_position(key: Key) -> tuple[int, int]:

@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
-from workflow.driver.context import DataContext
 from workflow.errors import BillowError
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
@@ -79,14 +79,27 @@ Snapshot = TypeVar("Snapshot", bound=DataSnapshot)
 class SnapshotWriter(ABC, Generic[Snapshot]):
     """Takes the checkpoints of one run. A subclass says when they are due, and what they add.
 
+    Args:
+        data: The parts whose state is saved.
+        totals: Returns the run's times and its counts of faults, as entries of resume.json.
+        inline: Whether all actors run in the driver's thread.
+
     Attributes:
         error: Why the last checkpoint was not written, or is incomplete.
     """
 
-    def __init__(self, run: DataContext) -> None:
-        self._data = run
-        self._shard_io = ShardIO(run.executor)
-        self._timeout_s = max(STATE_TIMEOUT_S, run.config.patience_s)
+    def __init__(
+        self, data: DataPath, totals: Callable[[], Mapping[str, Any]], *, inline: bool
+    ) -> None:
+        self._data = data
+        self._totals = totals
+        self._inline = inline
+        self._executor = data.driver.executor
+        self._dispatcher = data.driver.dispatcher
+        self._journal = data.driver.journal
+        self._feed = data.feed
+        self._shard_io = ShardIO(self._executor)
+        self._timeout_s = max(STATE_TIMEOUT_S, data.driver.patience_s)
         self._due_at: float | None = None  # time.monotonic()
         self._snapshot: Snapshot | None = None  # while it waits for the states of actors
         self._thread = ThreadPoolExecutor(max_workers=1)
@@ -100,16 +113,15 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
 
     def turn(self) -> None:
         """Take a due checkpoint once no training step or shard call is pending."""
-        run = self._data
         if self._writing is not None:
-            must_wait = run.inline and self._overdue()
+            must_wait = self._inline and self._overdue()
             if must_wait or self._writing.done():
                 self.wait()
         if not self.due() or not self._can_take():
             return
         self._due_at = self._due_at or time.monotonic()
-        is_taken = run.feed.snapshot_for(run.training.steps) is not None
-        if is_taken or not run.dispatcher.waits_for(run.feed.servers):
+        is_taken = self._feed.snapshot_for(self._data.training.steps) is not None
+        if is_taken or not self._dispatcher.waits_for(self._feed.servers):
             self._take(final=False)
 
     def finish(self) -> None:
@@ -170,39 +182,38 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         return self._snapshot is not None or self._writing is not None
 
     def _take(self, *, final: bool) -> None:
-        run = self._data
         due_at = self._due_at or time.monotonic()
         self._due_at = None
-        step = run.training.steps
-        replay = run.feed.snapshot_for(step) or self._take_replay(step)
+        step = self._data.training.steps
+        replay = self._feed.snapshot_for(step) or self._take_replay(step)
         try:
-            run.validator.windows.collect(run.executor, run.feed.held_out)
+            self._data.validator.windows.collect(self._executor, self._feed.held_out)
             data = DataSnapshot(
                 step=step,
                 replay=replay.servers,
                 batches=replay.batches,
                 moments=replay.moments,
-                ledger=LedgerTable().of(run.ledger),
-                held_out=run.validator.state(),
+                ledger=LedgerTable().of(self._data.driver.ledger),
+                held_out=self._data.validator.state(),
                 windows=replay.windows,
-                plain=data_state(run, replay),
+                plain={**data_state(self._data, replay), **self._totals()},
             )
             snapshot = self._extend(data, final=final)
         finally:
-            run.feed.release_snapshot()
+            self._feed.release_snapshot()
         snapshot.wait_s = time.monotonic() - due_at
         self._snapshot = snapshot
-        for server in run.feed.servers:
+        for server in self._feed.servers:
             self._expect(snapshot, server, self._timeout_s)
 
     def _take_replay(self, step: int) -> ReplaySnapshot:
-        return self._data.feed.take_snapshot(step, self._data.ingest.in_flight.windows_state())
+        return self._feed.take_snapshot(step, self._data.ingest.in_flight.windows_state())
 
     def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""
-        call = self._data.executor.about(node)  # its state is large, and only the writer fetches it
+        call = self._executor.about(node)  # its state is large, and only the writer fetches it
         snapshot.waiting.add(call)
-        self._data.dispatcher.expect(
+        self._dispatcher.expect(
             call,
             lambda _: self._arrived(snapshot, call),
             partial(self._failed, snapshot, node),
@@ -214,9 +225,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         if snapshot is not self._snapshot or snapshot.waiting:
             return
         self._snapshot = None
-        if (
-            not self._data.dispatcher.raised & LOADS_STATE
-        ):  # otherwise an actor gave its initial state
+        if not self._dispatcher.raised & LOADS_STATE:  # otherwise an actor gave its initial state
             self._start_write(snapshot)
 
     def _start_write(self, snapshot: Snapshot) -> None:
@@ -224,41 +233,36 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
 
     def _failed(self, snapshot: Snapshot, node: ActorHandle, error: BillowError) -> None:
         """Abandon a checkpoint after an actor failed, and replace a replay shard."""
-        run = self._data
         if snapshot is self._snapshot:
             self._snapshot = None
             self._refused = True
-            run.journal.write("checkpoint/refused", step=snapshot.step, why=str(error))
-        if node in run.feed.shards:
-            run.feed.lose(run.feed.shards.index(node), node, error)
+            self._journal.write("checkpoint/refused", step=snapshot.step, why=str(error))
+        if node in self._feed.shards:
+            self._feed.lose(self._feed.shards.index(node), node, error)
 
     def _refuse(self, error: BillowError) -> None:
-        self._data.journal.write("checkpoint/refused", why=str(error))
+        self._journal.write("checkpoint/refused", why=str(error))
         log.error("%s", error)
         self.error = str(error)
 
     def _complete_snapshot(self) -> None:
-        dispatcher = self._data.dispatcher
+        dispatcher = self._dispatcher
         until = dispatcher.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
         while self._snapshot is not None and dispatcher.now() < until:
             dispatcher.turn(TURN_S)
 
 
-def data_state(run: DataContext, replay: ReplaySnapshot) -> dict[str, Any]:
-    """Return the counters and the stream position, the content of resume.json."""
+def data_state(data: DataPath, replay: ReplaySnapshot) -> dict[str, Any]:
+    """Return the counters and the stream position, as entries of resume.json."""
     return {
-        "training": run.training.state(),
+        "training": data.training.state(),
         "feed": replay.scheduler,
-        "position": run.ingest.in_flight.position(replay.inserted),
+        "position": data.ingest.in_flight.position(replay.inserted),
         "unnumbered": [
             (stream, fate.value, why, boxes)
-            for (stream, fate, why), boxes in run.ledger.unnumbered.items()
+            for (stream, fate, why), boxes in data.driver.ledger.unnumbered.items()
         ],
-        "wall_s": time.time() - run.began,
-        "restarts": run.replaced(),
-        "damaged_frames": run.damaged_frames,
-        "stage_s": run.meter.seconds(),
-        "journal": run.journal.size(),
+        "journal": data.driver.journal.size(),
     }
 
 

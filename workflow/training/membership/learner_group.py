@@ -42,7 +42,7 @@ from workflow.training.membership.learner_registry import WARM_UP, LearnerRegist
 from workflow.training.membership.provisional import Provisional
 from workflow.training.membership.state_transfer import StateTransfer
 from workflow.training.membership.validation_calls import ValidationCalls
-from workflow.training.membership.weight_agreement import WeightAgreement, no_majority
+from workflow.training.membership.weight_agreement import Shortcut, WeightAgreement, no_majority
 
 log = logging.getLogger(__name__)
 
@@ -268,10 +268,13 @@ class LearnerGroup(LearnerRegistry):
     # ------------------------------------------------------------ the weights
 
     def agreed(
-        self, take: Callable[[str], None], each: Callable[[str, str], None] | None = None
+        self,
+        take: Callable[[str], None],
+        each: Callable[[str, str], None] | None = None,
+        shortcut: Shortcut | None = None,
     ) -> None:
         """See `WeightAgreement.request_digest`."""
-        self._agreement.request_digest(take, each)
+        self._agreement.request_digest(take, each, shortcut)
 
     def state(self, take: Callable[[Any], None]) -> None:
         self._agreement.request_state(take)

@@ -4,19 +4,34 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from workflow.digests import digest_of_weights
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorHandle, call_each
+from workflow.runtime.executor import ActorFuture, ActorHandle, call_each
 from workflow.training.membership.learner_registry import LearnerRegistry
 
 log = logging.getLogger(__name__)
 
 DISPUTED = "disputed"  # in place of a digest: the learners' weights differ, without a majority
+FEWEST_OTHERS = 3  # that have a majority without the source, even if one of them is faulty
+
+
+class Shortcut(NamedTuple):
+    """Spares learners the hashing for a checkpoint, whose writer hashes the state that it gets.
+
+    A digest that a learner has reported after the current step counts as its reply.
+
+    Attributes:
+        source: The learner that supplies the state. In a large group, it need not reply at all.
+        awaited: Those whose reply must follow their pending calls.
+    """
+
+    source: str
+    awaited: Collection[str]
 
 
 class WeightAgreement:
@@ -52,7 +67,10 @@ class WeightAgreement:
         self._learners.doubted.add(name)
 
     def request_digest(
-        self, take: Callable[[str], None], each: Callable[[str, str], None] | None = None
+        self,
+        take: Callable[[str], None],
+        each: Callable[[str, str], None] | None = None,
+        shortcut: Shortcut | None = None,
     ) -> None:
         """Call `take` with the majority weight digest of the in-sync learners.
 
@@ -64,12 +82,15 @@ class WeightAgreement:
         """
         learners = self._learners
         asked = learners.in_step()
+        in_step = set(asked)
         reported = {
             name: digest
             for name, (steps, digest) in self._reported.items()
             if steps == learners.steps
         }
-        of_absent = [digest for name, digest in reported.items() if name not in asked]
+        if shortcut and shortcut.source not in reported and len(asked) > FEWEST_OTHERS:
+            asked = [name for name in asked if name != shortcut.source]
+        of_absent = [digest for name, digest in reported.items() if name not in in_step]
         voters = len(asked) + len(of_absent)
         replies: dict[str, str] = {}
         counts = Counter(of_absent)
@@ -91,14 +112,21 @@ class WeightAgreement:
             learners.failed(node, error)
             on_reply(node.name, reported.get(node.name, ""))
 
-        calls = [(learners.members[name].node, ()) for name in asked]
-        for name, call in zip(
-            asked, call_each(self._driver.executor, "digest", calls), strict=True
-        ):
+        def expect(call: ActorFuture, reply: Callable[[Any], None]) -> None:
             failed = partial(on_failure, call.node)
-            self._driver.dispatcher.expect(
-                call, partial(on_reply, name), failed, learners.silent_s, raised=failed
-            )
+            self._driver.dispatcher.expect(call, reply, failed, learners.silent_s, raised=failed)
+
+        executor = self._driver.executor
+        known = {name: reported[name] for name in asked if name in reported} if shortcut else {}
+        calls = [(learners.members[name].node, ()) for name in asked if name not in known]
+        for call in call_each(executor, "digest", calls):
+            expect(call, partial(on_reply, call.node.name))
+        for name, digest in known.items():
+            if shortcut and name in shortcut.awaited:
+                call = executor.about(learners.members[name].node)
+                expect(call, partial(_ignoring_result, partial(on_reply, name, digest)))
+            else:
+                on_reply(name, digest)
         if not asked:
             take("")
 
@@ -131,6 +159,10 @@ class WeightAgreement:
             raised=on_failure,
         )
         self.request_digest(check.set_expected)
+
+
+def _ignoring_result(action: Callable[[], None], result: object) -> None:
+    action()
 
 
 class DigestCheck:

@@ -36,6 +36,7 @@ from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.training.validation.previews import Previews
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
+from workflow.transform_abilities import HasScale
 from workflow.types import Array, Sample
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
@@ -176,6 +177,18 @@ class Validator:
         """Return whether losses in the units of these two statistics cannot be compared."""
         return self.windows.scale.drift(self.windows.newest().samples[0], earlier, later) > DRIFT
 
+    def are_comparable(self, earlier: Mapping[str, Array], later: Mapping[str, Array]) -> bool:
+        """Return whether the same weights are known to have about the same loss with both."""
+        if self._normaliser is None or earlier is later:
+            return True
+        return supports(self._normaliser, HasScale) and not self.have_drifted(earlier, later)
+
+    def sample_set(self) -> int:
+        """Return a number that identifies the validation samples."""
+        samples = self.windows.samples()
+        places = [(s.member and s.member.index, s.time_s, s.box.index) for s in samples]
+        return zlib.crc32(repr(places).encode())
+
     def periodic_request(
         self, moments: Mapping[str, Array], *, by_window: bool = False
     ) -> LossRequest:
@@ -278,8 +291,7 @@ class Validator:
         if repeated and not self._warned_of_overlap:
             self._warned_of_overlap = True
             log.warning("%s", overlap_warning(repeated, len(samples), "validation"))
-        places = [(s.member and s.member.index, s.time_s, s.box.index) for s in samples]
-        return partial(self._record, step, moments, zlib.crc32(repr(places).encode()))
+        return partial(self._record, step, moments, self.sample_set())
 
     def _record(
         self, step: int, moments: Mapping[str, Array], sample_set: int, losses: WindowLosses
