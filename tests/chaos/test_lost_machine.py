@@ -139,5 +139,35 @@ def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead
     verify_checkpoint(list_checkpoints(folder)[0])
 
 
+def test_time_windows_on_the_nodes_go_on_when_a_machine_dies(cluster, tmp_path):
+    doomed, folder, outputs = add_node(cluster), tmp_path / "run", 40
+    options = [
+        f"cluster.address={cluster.address}",
+        "transforms.count=4",
+        "source.tiles={y: 8}",
+        "replay.batches_per_sample=0.5",
+        "diagnosis.enabled=false",
+    ]
+    config = large_frames.write_config(tmp_path, outputs, large_frames.TALL)
+    command = [*BILLOW, "run", config, "--plain", "--out", folder, *options]
+    with subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True) as run:
+        try:
+            while not any(e["event"] == "checkpoint/written" for e in events(folder)):
+                assert run.poll() is None, run.communicate()[0]
+                time.sleep(0.1)
+            cluster.remove_node(doomed, allow_graceful=False)
+            said, _ = run.communicate(timeout=300)
+        finally:
+            run.kill()
+    assert run.returncode == 0, said
+    summary = workflow.load_run(folder).summary
+    assert summary["ledger_closed"], summary["ledger"]["open"]
+    lost = {e["node"] for e in events(folder) if e["event"] == "transform/lost"}
+    assert any(name.startswith("window-") for name in lost)
+    inserted = {e["step"]: e["value"] for e in events(folder) if e["event"] == "sample/insert"}
+    assert inserted[outputs - 1] == 8
+    verify_checkpoint(list_checkpoints(folder)[0])
+
+
 def events(folder):
     return read_journal(folder) if (folder / "journal" / "run.jsonl").exists() else []

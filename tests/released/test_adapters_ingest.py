@@ -8,6 +8,7 @@ import pytest
 
 from workflow.config.schema import TransformsConfig
 from workflow.ingest.assignments import RoundRobin
+from workflow.ingest.sample_table import moments_by_box
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import InlineExecutor
 from workflow.state.journal import Journal, read_journal
@@ -218,6 +219,17 @@ def test_an_intake_drives_released_actors(driver):
     assert [values(it.packs[0][0], "b") for it in intake.under_way.ready] == [[10, 11], [20, 21]]
     assert (busy, intake.readers["transform-0"].seen) == (4, 20)
     assert not resolve_name("workflow.readers:ask_for_data")(intake.readers.values(), begun=True)
+
+
+def test_an_iteration_takes_the_moments_of_its_samples():
+    keys = [Key("s", 0, 1), Key("s", 0, 0)]
+    facts = {"stream": "s", "number": 0, "time_s": 0.0, "shards": {}, "bytes": None}
+    moments = {key: {"box": np.array(key.box)} for key in keys}
+    made = resolve_name("workflow.underway:Iteration")(
+        **facts, offers=("a",), made=keys, moments=moments
+    )
+    assert made.records == ("a",)
+    assert moments_by_box(made.tables) == [{"box": 0}, {"box": 1}]
 
 
 def test_the_flags_of_released_records_can_be_given_and_set():

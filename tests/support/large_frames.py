@@ -16,14 +16,15 @@ NEXT = {"use": f"{FIELDS}:NextStep", "records": ["u", "v"], "history": 2}
 BY_VALUE = f"replay.use={HERE}:CopyingShard"
 OUTPUTS, GRID = 20, (160, 256)
 FRAME_BYTES = 2 * 4 * GRID[0] * GRID[1] // 2  # of one of the two tiles
+TALL = (8 * GRID[0] // 2, GRID[1])  # a grid for eight such tiles
 
 
-def write_config(folder, outputs=OUTPUTS):
+def write_config(folder, outputs=OUTPUTS, grid=GRID):
     """Write two noisy waves and a coefficient; return the path of a config that trains on them."""
-    rng, x = np.random.default_rng(0), np.arange(GRID[1]) / 9
+    rng, x = np.random.default_rng(0), np.arange(grid[1]) / 9
     with billow.Writer(folder / "large.bp5", parameters={"speed": 0.1}) as writer:
         for i in range(outputs):
-            u, v, k = rng.normal(0, 0.01, (3, *GRID))
+            u, v, k = rng.normal(0, 0.01, (3, *grid))
             writer.write(i, {"u": u + np.sin(x + i / 10), "v": v + 300 + np.cos(x - i), "k": k})
     config = {
         "seed": 1,

@@ -160,11 +160,11 @@ class DatasetRun(BaseRun):
     def _train(self) -> None:
         if self._saved is not None:
             with self._validation_lock:
-                self._restore_data(self._saved)
+                self.restore_data(self._saved)
         self._restored.set()
         self.checkpointer = DatasetCheckpointer(
-            self._data_path,
-            self._totals,
+            self.data_path,
+            self.totals,
             inline=self.inline,
             plan=self.plan,
             folder=self.folder,

@@ -313,7 +313,7 @@ class BaseRun(ABC):
         self._fix_validation_samples()
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
-        self._data_path = DataPath(
+        self.data_path = DataPath(
             driver=driver,
             ingest=self.ingest,
             feed=self.feed,
@@ -348,7 +348,7 @@ class BaseRun(ABC):
 
     # ------------------------------------------------------------ checkpoints
 
-    def _totals(self) -> dict[str, Any]:
+    def totals(self) -> dict[str, Any]:
         """Return the times and the counts of faults that a resumed run continues."""
         return {
             "wall_s": time.time() - self.began,
@@ -357,9 +357,9 @@ class BaseRun(ABC):
             "stage_s": self.meter.seconds(),
         }
 
-    def _restore_data(self, saved: resume.LoadedCheckpoint) -> None:
+    def restore_data(self, saved: resume.LoadedCheckpoint) -> None:
         """Load everything but the state of the learners and reducers."""
-        lost = resume.restore_data(self._data_path, self.plan, saved, generation=self.source.first)
+        lost = resume.restore_data(self.data_path, self.plan, saved, generation=self.source.first)
         totals = saved.rest.plain  # older checkpoints, and those without any data, lack some
         self.began -= totals.get("wall_s", 0.0)
         self.meter.earlier = totals.get("stage_s", {})
@@ -444,7 +444,7 @@ class BaseRun(ABC):
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
             if resume.is_external_live_stream(self.plan):
-                resume.count_gap(self._data_path.driver, self.ingest.in_flight)
+                resume.count_missed_iterations(self.data_path.driver, self.ingest.in_flight)
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
         if self._fixed_set or self._pretrained:

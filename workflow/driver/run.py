@@ -140,15 +140,15 @@ class Run(BaseRun):
         facts = self._saved.facts if self._saved else None
         if self._saved is not None:
             self._restoring = True
-            self._restore_data(self._saved)
-            resume.restore_learners(self._data_path, self.training, self.plan, self._saved)
+            self.restore_data(self._saved)
+            resume.restore_learners(self.data_path, self.training, self.plan, self._saved)
             self._restoring = False
             if not self._saved.complete:
                 self._catch_up(self._saved)
             self._faults.resume(self.training.steps)
         checkpointer = self.checkpointer = Checkpointer(
-            self._data_path,
-            self._totals,
+            self.data_path,
+            self.totals,
             inline=self.inline,
             plan=self.plan,
             folder=self.folder,
@@ -158,7 +158,7 @@ class Run(BaseRun):
             resumed=facts,
         )
         ending = Ending(
-            self._data_path.driver,
+            self.data_path.driver,
             self.training,
             self.feed,
             checkpointer,
@@ -188,7 +188,7 @@ class Run(BaseRun):
 
     def _conclude(self, checkpointer: Checkpointer, leave: Callable[[], None]) -> None:
         conclusion = Conclusion(
-            self._data_path,
+            self.data_path,
             self.training,
             checkpointer,
             config=self.config,

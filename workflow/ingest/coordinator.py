@@ -295,22 +295,19 @@ class IngestCoordinator:
         self._dispatch_reads()
         unoccupied = [r for r in self.readers.values() if r.call is None and r.held is None]
         shared = self._shared_lease() if unoccupied else None
+        # An iteration that a reader holds may be waiting for all leases to end.
+        is_holding = any(reader.held is not None for reader in self.readers.values())
         for reader in unoccupied:
-            if shared is not None and reader.position >= shared.since:
-                self._grant_shared(reader, shared)
-            elif reader.opened:
-                self._give_work(reader)
+            if shared is None or reader.position < shared.since:
+                if reader.opened:
+                    self._give_work(reader)
+            elif not is_holding and (length := self._leases.length_for(reader, shared)):
+                self._grant(reader, replace(shared, length=length))
 
     def _shared_lease(self) -> Lease | None:
         if self._nothing_left():  # the supervisor waits for all calls to end
             return None
         return self._leases.shared(self.readers)
-
-    def _grant_shared(self, reader: ReaderState, lease: Lease) -> None:
-        """Give a reader a lease once there is room, and no held iteration waits for their end."""
-        length = self._leases.length_for(reader, lease)
-        if length and all(other.held is None for other in self.readers.values()):
-            self._grant(reader, replace(lease, length=length))
 
     def _open(self, reader: ReaderState, contact: Contact) -> None:
         late = self._live and self.in_flight.begun

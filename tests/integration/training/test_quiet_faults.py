@@ -172,7 +172,7 @@ def test_weights_that_change_just_before_a_checkpoint_are_not_saved(run, clean, 
 
     monkeypatch.setattr(TorchLearner, "view_state", faulty)
     result = run(*OFTEN)
-    assert "no majority agrees" in events(result, "checkpoint/refused")[0]["why"]
+    assert "weights of learner-0 differ" in events(result, "checkpoint/refused")[0]["why"]
     assert saved_digests(result.folder).items() <= saved_digests(clean.folder).items()
     assert result.summary["weights_digest"] == clean.summary["weights_digest"]
 

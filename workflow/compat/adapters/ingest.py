@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
 
@@ -24,6 +25,7 @@ from workflow.ingest.messages import (
     TransformRequest,
     TransformResult,
 )
+from workflow.ingest.moments import Moments
 from workflow.ingest.readers import ReaderState
 from workflow.ingest.sample_table import Row, SampleTable
 from workflow.ingest.secondary_actor import SecondaryStreamActor
@@ -166,6 +168,16 @@ class Handout(SecondaryStreamActor):
         return ({"bytes": result.read_bytes, "read_s": result.read_s}, *packs)
 
 
+@dataclass
+class Iteration(InFlightIteration):
+    """An `InFlightIteration` that is given the moments of its samples by key."""
+
+    moments: Mapping[Key, Moments] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.tables = [_to_table(self.made, self.moments)]
+
+
 class UnderWay(InFlight):
     """An `InFlight` that takes the dictionaries of `Transit`."""
 
@@ -185,12 +197,11 @@ class UnderWay(InFlight):
         self.record_copied(reader, result)
 
     def took(self, reader: str, receipt: Mapping[str, Any], payloads: tuple[Any, ...]) -> None:
-        rows = [Row(key.box, UNKNOWN, receipt["moments"].get(key)) for key in receipt["made"]]
         result = TransformResult(
             iteration=receipt["iteration"],
             read_s=receipt["read_s"],
             read_bytes=receipt["bytes"],
-            made=SampleTable.of(rows),
+            made=_to_table(receipt["made"], receipt["moments"]),
             dropped=receipt["dropped"],
             lost=receipt["lost"],
             kept_bytes=receipt["kept"],
@@ -302,6 +313,10 @@ def _from_transform(result: TransformResult, cursor: StreamCursor) -> Fields:
     if result.polled:
         fields["next"] = _from_poll(result.next_poll, cursor)
     return fields
+
+
+def _to_table(keys: Iterable[Key], moments: Mapping[Key, Moments]) -> SampleTable:
+    return SampleTable.of([Row(key.box, UNKNOWN, moments.get(key)) for key in keys])
 
 
 def _to_info(fields: Mapping[str, Any]) -> IterationInfo:

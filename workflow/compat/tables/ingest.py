@@ -31,7 +31,7 @@ NAMES: dict[str, str] = {
     "workflow.ingest.coordinator:Intake": "workflow.compat.adapters.ingest:Intake",
     "workflow.ingest.cursor:Inlet": "workflow.compat.adapters.ingest:Inlet",
     "workflow.ingest.cursor:size_of": "transferred_bytes",
-    "workflow.ingest.in_flight:Iteration": "workflow.ingest.iteration:InFlightIteration",
+    "workflow.ingest.in_flight:Iteration": "workflow.compat.adapters.ingest:Iteration",
     "workflow.ingest.in_flight:UnderWay": "workflow.compat.adapters.ingest:UnderWay",
     "workflow.ingest.partition:HeldOut": "HeldOutSelector",
     "workflow.ingest.partition:parts_to_learners": "assign_micro_batches",

@@ -578,7 +578,7 @@ def drop_unfinished_boxes(
             driver.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
 
 
-def count_gap(driver: DriverContext, in_flight: InFlight) -> None:
+def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:
     """Count as lost the iterations that a live stream sent while the run was stopped.
 
     No reader saw them, so they are inferred from the earlier output period. None are counted if the
