@@ -30,7 +30,7 @@ from workflow.types import Array
 BATCH = 8
 ROUND = 200  # steps from one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
-NODE_PROCESSES = ("transform", "shard", "relay")
+NODE_PROCESSES = ("transform", "window", "shard", "relay")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
 WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
@@ -63,6 +63,8 @@ CASES = (
     Case(8, learners=16, boxes=16),
     Case(8, boxes=16),
     Case(8, windows=True),
+    Case(50, windows=True),
+    Case(8, boxes=16, windows=True),
 )
 
 
@@ -154,7 +156,7 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
     rows = []
     for case in [Case(2)] if quick else CASES:
         costs = measure(case, rounds=1 if quick else 3)
-        busiest = max(NODE_PROCESSES, key=costs.__getitem__)
+        busiest = max(costs.keys() & NODE_PROCESSES, key=costs.__getitem__)
         rows += [
             row(f"{case}: driver", "ms", costs["driver"]),
             row(f"{case}: its calls", "", costs["calls"]),

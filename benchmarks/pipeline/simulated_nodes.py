@@ -1,8 +1,8 @@
 """A cluster of many nodes on one machine, for `many_learners`.
 
-The first node's reader, replay server and relay are processes of their own. Those of the other
-nodes share one process per kind, and so do all learners. The learners compute nothing, and
-report what the ranks of the collective mean do in steps of 100 ms. The rest is the code of a run.
+The first node's reader, window actor, replay server and relay are processes of their own. Those of
+the other nodes share one process per kind, and so do all learners. The learners compute nothing,
+and report what the ranks of the collective mean do in steps of 100 ms. The rest is a run's code.
 
 Two cores cannot do the work of many nodes in real time. The learners then wait for longer than they
 report, so that the data keeps up with them as it would on a cluster.
@@ -31,6 +31,7 @@ from workflow.runtime import ray_executor, relays
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
 
 STEP_S = 0.1
+FIRST_NODE = ("transform-0", "window-0", "shard-0")
 REAL_TIME_BOXES = 80  # per output; more take longer than its steps
 
 
@@ -192,7 +193,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
         self.first_node: dict[str, int] = {}
         self._size = nodes
         slowdown = max(1.0, boxes / REAL_TIME_BOXES)
-        self._hosts = {kind: _start(Host) for kind in ("transform", "shard")}
+        self._hosts = {kind: _start(Host) for kind in ("transform", "window", "shard")}
         self._hosts["learner"] = _start(LearnerHost, slowdown, max_concurrency=10_000)
         self._relay_hosts = [
             _start(RelayHost, max_concurrency=relays.THREADS * count) for count in (1, nodes)
@@ -221,7 +222,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
         **options: Any,
     ) -> tuple[ActorHandle, ActorFuture]:
         host = self._hosts.get(kind)
-        if host is None or name in ("transform-0", "shard-0"):
+        if host is None or name in FIRST_NODE:
             return super().start(name, kind, factory, arguments, **options)
         methods = ["invoke", "about", "gather"] if kind == "transform" else ["invoke", "about"]
         node = ActorHandle(name=name, kind=kind, engine=_member(host, name, *methods))
@@ -234,7 +235,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
 
     def call(self, node: ActorHandle, method: str, *arguments: Any, **options: Any) -> ActorFuture:
         self.counts.update(calls=1, objects=1 + options.get("payloads", 0))
-        if node.name in ("transform-0", "shard-0") and node.pid is not None:
+        if node.name in FIRST_NODE and node.pid is not None:
             self.first_node[node.kind] = node.pid
         return super().call(node, method, *arguments, **options)
 
