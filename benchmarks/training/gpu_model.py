@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib.util
 import math
 import statistics
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -173,23 +173,15 @@ def estimate(counts: Counts, ranks: int, compute_ms: float) -> tuple[float, floa
     return step_ms + (checked_ms + validation_ms) / MEASURE_EVERY, ddp_ms
 
 
-def coordination_ms(costs: Mapping[int, Mapping[str, float]], ranks: int) -> float:
+def coordination_ms(ranks: int, *, quick: bool) -> float:
     """Return the CPU time per step of the busiest process that is not a learner.
 
-    These processes work beside the learners, so a step takes at least this long. `costs` are those
-    of two cluster sizes, by their ranks. The driver's time is taken to be linear in the ranks.
+    These processes work beside the learners, so a step takes at least this long. It is measured on
+    a simulated cluster, with one box per GPU and output.
     """
-    (few, small), (many, large) = sorted(costs.items())
-    slope = max(0, large["driver"] - small["driver"]) / (many - few)
-    nearest = small if ranks <= few else large
-    on_node = max(nearest[kind] for kind in many_learners.NODE_PROCESSES)
-    return max(small["driver"] + slope * (ranks - few), on_node)
-
-
-def measure_costs(ranks: int, *, quick: bool) -> dict[str, float]:
-    """Return the costs per step of a simulated cluster, with one box per GPU and output."""
     case = many_learners.Case(ranks // GPUS_PER_NODE, GPUS_PER_NODE, GPUS_PER_NODE)
-    return many_learners.measure(case, rounds=1 if quick else 3)
+    costs = many_learners.measure(case, rounds=1 if quick else 3)
+    return max(costs.get(kind, 0.0) for kind in ("driver", *many_learners.NODE_PROCESSES))
 
 
 def networks() -> dict[str, Callable[[], nn.Module]]:
@@ -211,9 +203,8 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         counts = count(build, RANKS[0])
         for when, share in (("just before", counts.before), ("once", counts.after)):
             rows.append(row(f"{name}: under way {when} 90 % is computed", "%", 100 * share))
-    costs = {ranks: measure_costs(ranks, quick=quick) for ranks in RANKS[:2]}
-    for ranks in RANKS:
-        counts, least_ms = count(unet, ranks), coordination_ms(costs, ranks)
+    for ranks in RANKS[:2] if quick else RANKS:
+        counts, least_ms = count(unet, ranks), coordination_ms(ranks, quick=quick)
         rows.append(row(f"{ranks} GPUs: driver or ingest", "ms", least_ms))
         rows.append(row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls))
         rows.append(row(f"U-Net, {ranks} ranks: host's work to confirm", "ms", counts.host_ms))

@@ -36,6 +36,11 @@ FEWEST_READERS = 4
 FEWEST_FRAMES = 8  # of the first iteration that has any
 
 
+def may_divide(chain: Sequence[Transform], readers: int) -> bool:
+    """Return whether window actors form a chain's time windows, given enough frames."""
+    return readers >= FEWEST_READERS and chains.stacks_first(chain)
+
+
 class OrderedStages:
     """Turns the frames that transform actors prepared into samples.
 
@@ -78,9 +83,8 @@ class OrderedStages:
         assert windows is not None
         windows.no_masks = no_masks
         self.windows = windows
-        may_divide = self._stacks_first and actors >= FEWEST_READERS
-        self.holders = WindowGroups(actors if may_divide else 1)
-        self._divides: bool | None = None if may_divide else False  # None until there are frames
+        self.holders = WindowGroups(actors if may_divide(chain, actors) else 1)
+        self._divides: bool | None = None if len(self.holders) > 1 else False  # None: undecided
         arguments = {"chain": chain, "normaliser": normaliser, "seed": seed, "servers": groups}
         self.actors = WindowActors(driver, arguments, timeout_s=timeout_s)
         self._divided = DividedWindows(

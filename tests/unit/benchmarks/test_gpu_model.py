@@ -20,12 +20,12 @@ def test_a_step_makes_two_calls_besides_its_buckets(monkeypatch, ranks):
     assert counts.after > 0.9
 
 
-def test_the_drivers_time_is_extrapolated_and_that_of_a_node_is_not():
-    costs = {
-        8: {"driver": 4.0, "transform": 1.0, "shard": 5.0, "relay": 2.0},
-        64: {"driver": 18.0, "transform": 1.0, "shard": 6.0, "relay": 2.0},
-    }
-    assert [gpu_model.coordination_ms(costs, ranks) for ranks in gpu_model.RANKS] == [5, 18, 130]
+def test_the_busiest_process_is_measured_at_each_size(monkeypatch):
+    def measure(case, rounds):
+        return {"driver": case.nodes / 4, "transform": 1.0, "shard": 5.0, "objects": 99.0}
+
+    monkeypatch.setattr(gpu_model.many_learners, "measure", measure)
+    assert [gpu_model.coordination_ms(n, quick=False) for n in gpu_model.RANKS] == [5, 5, 32]
 
 
 @pytest.mark.parametrize("ranks", [8, 65, 512])

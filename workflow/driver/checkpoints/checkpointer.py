@@ -3,7 +3,7 @@
 A checkpoint is a snapshot of the run's data between two training steps (see
 `workflow.driver.checkpoints.snapshot`), with the state of the reducers and of one learner.
 
-Training pauses while that learner copies its state. The others make the self-check meanwhile.
+Training pauses while that learner copies its state. Another one makes the self-check meanwhile.
 
 If the best checkpoint is kept, training waits for each comparison. Replay first draws exactly
 `replay.prefetch` steps ahead, so that the validation samples and statistics, and with them the
@@ -358,11 +358,13 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         snapshot.waiting.add(DIGEST)
         helpers = (snapshot.losses.learners() | {checker.name}) - {source.name}
         snapshot.waiting.update(helpers)
-        is_hurried = others and not (final or self.best)  # training goes on, and has a majority
+        shortcut = None
+        if others and not (final or self.best):  # those two wait for the learners anyway
+            shortcut = Shortcut(source=source.name, awaited=helpers)
         self._learners.agreed(
             partial(self._digest_arrived, snapshot),
             partial(self._learner_finished, snapshot),
-            Shortcut(source=source.name, awaited=helpers) if is_hurried else None,
+            shortcut,
         )
         self._expect(snapshot, source.node, self._learners.silent_s)
         for reducer in self._training.reducers.nodes:

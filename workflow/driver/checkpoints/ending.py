@@ -60,35 +60,28 @@ class Ending:
         inline: bool,
         make_factory: Callable[[Executor], ActorFactory],
     ) -> None:
-        self._driver = driver
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
+        self._collector = partial(_Collector, driver, training, inline=inline)
         self._training = training
         self._learners = training.learners
         self._feed = feed
         self._checkpointer = checkpointer
-        self._inline = inline
         self._make_factory = make_factory
 
     def save_weights(self) -> None:
         """Save the weights of a run that ends between two steps. Errors of the run propagate."""
-        if (
-            self._learners.initial_state is None
-            or self._training.steps <= self._checkpointer.saved_step
-        ):
+        is_saved = self._training.steps <= self._checkpointer.saved_step
+        if self._learners.initial_state is None or is_saved:
             return
         self._learners.close()
-        if found := _Collector(
-            self._driver, self._training, inline=self._inline, tolerant=False
-        ).collect():
+        if found := self._collector(tolerant=False).collect():
             state, reference = found
             weights = Weights(step=self._training.steps, state=state, moments=self._feed.moments)
             self._checkpointer.save_weights(weights, reference)
 
     def save_after_error(
-        self,
-        error: BaseException,
-        *,
-        leave: Callable[[], None],
-        feed_failed: bool,
+        self, error: BaseException, *, leave: Callable[[], None], feed_failed: bool
     ) -> None:
         """Save as much as is intact. This raises no error of its own.
 
@@ -100,7 +93,7 @@ class Ending:
         if self._learners.initial_state is None:
             return
         self._checkpointer.frames_in_driver = True  # Ray may be unable to start a helper
-        collector = _Collector(self._driver, self._training, inline=self._inline, tolerant=True)
+        collector = self._collector(tolerant=True)
         why = "no healthy learner was left"
         attempt(self._learners.close)
         if found := attempt(collector.collect):
@@ -119,7 +112,7 @@ class Ending:
         if not why:
             attempt(leave)
             attempt(self._feed.discard_lost)
-            collector.wait(lambda: not self._driver.dispatcher.busy(), SETTLE_S)
+            collector.wait(lambda: not self._dispatcher.busy(), SETTLE_S)
             why = self._why_replay_is_unusable(feed_failed)
         if not why:
             attempt(self._checkpointer.finish)
@@ -139,13 +132,13 @@ class Ending:
     def _ask_directly(self) -> Weights | None:
         """Get the majority's weights without the dispatcher, whose handlers were interrupted."""
         nodes = {node.name: node for node in self._learners.evaluators()}
-        calls = {name: self._driver.executor.call(node, "digest") for name, node in nodes.items()}
-        digests = gather_results(self._driver.executor, calls, within_s=SETTLE_S)
+        calls = {name: self._executor.call(node, "digest") for name, node in nodes.items()}
+        digests = gather_results(self._executor, calls, within_s=SETTLE_S)
         counts = Counter(digests.values())
         agreeing = [name for name, digest in digests.items() if 2 * counts[digest] > len(digests)]
         for name in agreeing:
-            call = request_state(self._driver.executor, self._training, nodes[name])
-            state = gather_results(self._driver.executor, {name: call}, within_s=SETTLE_S).get(name)
+            call = request_state(self._executor, self._training, nodes[name])
+            state = gather_results(self._executor, {name: call}, within_s=SETTLE_S).get(name)
             if state is None or digest_of_weights(state) != digests[name]:
                 continue
             if LAST_STEP in state:
@@ -159,15 +152,12 @@ class Ending:
     def _from_optimizer_shards(self) -> Weights | None:
         """Assemble the weights here if the optimizer is sharded and no learner is left."""
         newest = self._learners.newest
-        if (
-            newest is None
-            or newest.step < self._checkpointer.saved_step
-            or self._learners.source() is not None
-        ):
+        has_learner = self._learners.source() is not None
+        if has_learner or newest is None or newest.step < self._checkpointer.saved_step:
             return None
         earlier: list[Any] = []
         self._learners.state(earlier.append)  # without a source, that of the last checkpoint
-        fetch = self._driver.executor.fetch
+        fetch = self._executor.fetch
         here = InlineExecutor()
         learner, _ = self._make_factory(here).learner("learner-0")
         here.result(here.call(learner, "load_state", fetch(earlier[0])))
@@ -180,27 +170,22 @@ class Ending:
         """Return why the counters do not match weights that took `learned` steps, or ""."""
         steps = self._training.steps
         if learned is None:
-            ahead = "train" in self._driver.dispatcher.unrecorded
+            ahead = "train" in self._dispatcher.unrecorded
         else:
             ahead = learned > steps
         counted = steps == self._learners.steps == self._feed.next_step and not ahead
-        unrecorded = self._driver.dispatcher.unrecorded & CHANGES_WEIGHTS
+        unrecorded = self._dispatcher.unrecorded & CHANGES_WEIGHTS
         if counted and self._training.between_steps() and not unrecorded:
             return ""
         return "a step was unfinished"
 
     def _why_replay_is_unusable(self, feed_failed: bool) -> str:
-        if (
-            feed_failed
-            or (self._driver.dispatcher.raised | self._driver.dispatcher.unrecorded)
-            & CHANGES_REPLAY
-        ):
+        failed_methods = self._dispatcher.raised | self._dispatcher.unrecorded
+        if feed_failed or failed_methods & CHANGES_REPLAY:
             return "replay was half changed"
-        return (
-            "a replay shard did not respond"
-            if self._driver.dispatcher.waits_for(self._feed.servers)
-            else ""
-        )
+        if self._dispatcher.waits_for(self._feed.servers):
+            return "a replay shard did not respond"
+        return ""
 
 
 def attempt(action: Callable[[], Any]) -> Any:

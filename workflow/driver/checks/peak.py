@@ -20,6 +20,7 @@ from workflow.driver.factory import stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.ordered import FEWEST_FRAMES, may_divide
 from workflow.ingest.packing import repeated_arrays, sample_bytes
 from workflow.runtime import memory
 from workflow.runtime.memory import MIB
@@ -280,7 +281,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
 
     model = STATES * sizes.state_bytes + GRADIENTS * sizes.gradient_bytes
     parts = {
-        "processes": _process_bytes(config, by_reference=by_reference),
+        "processes": _process_bytes(plan, by_reference=by_reference),
         "readers": read_per_iteration + new_per_iteration,
         "model": config.learners.count * model + 2 * sizes.state_bytes,
         "batches": config.learners.count * BATCHES * batch,
@@ -314,11 +315,14 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     )
 
 
-def _process_bytes(config: Config, *, by_reference: bool) -> int:
+def _process_bytes(plan: Plan, *, by_reference: bool) -> int:
     """Return the memory of a run's processes without any data."""
+    config = plan.config
     stages = config.learners.stages
     learners = config.learners.count * (stages.count if stages else 1)
     actors = config.transforms.count + config.parts
+    if may_divide(plan.chain, config.transforms.count) and (plan.boxes or 1) >= FEWEST_FRAMES:
+        actors += config.transforms.count  # for the time windows
     learner_mb = LEARNER_MB
     if by_reference:
         actors += 1  # the node's helper
