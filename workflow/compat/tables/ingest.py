@@ -62,6 +62,7 @@ _SERVICES = {"host": "executor", "inbox": "dispatcher"}
 _SECONDARY = {"partner": "secondary"}
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.compat.adapters.ingest:Iteration": {"offers": "records"},  # it inherits the others
     "workflow.driver.recorder_main:archive_path": _SECONDARY,
     "workflow.driver.recorder_main:journal_path": _SECONDARY,
     "workflow.driver.recording:SubprocessRecorders": _SECONDARY,
