@@ -662,7 +662,6 @@ class Worker:
         """Return the learner's state, without a copy where serialisation makes one anyway."""
         if self._updating:  # as after Ctrl-C in an inline run
             raise NodeLost(f"{self.name}: its update was interrupted")
-        self._make_room()
         learner = self.wrapped
         plain = isinstance(learner, TorchLearner) and type(learner).state is TorchLearner.state
         return learner.view_state(*shares) if plain and self._remote else learner.state(*shares)

@@ -84,7 +84,7 @@ class CheckpointValidation:
         in_step = [learners.members[name].node for name in learners.in_step()]
         if not in_step:
             return self.alone(source, moments)
-        periodic = self._validator.watch(self._executor, learners, step, moments)
+        periodic = self._validator.watch(self._executor, learners, step, moments, busy=source)
         others = [node for node in in_step if node is not source]
         return self._request(others or [source], moments, periodic, self._still_valid(moments))
 

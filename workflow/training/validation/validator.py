@@ -122,14 +122,22 @@ class Validator:
         self._unit_moments: Mapping[str, Array] = {}  # at the last such time
 
     def watch(
-        self, executor: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        step: int,
+        moments: Mapping[str, Array],
+        busy: ActorHandle | None = None,
     ) -> list[ActorFuture]:
-        """Start a validation pass if one is due, and return the calls for its losses."""
+        """Start a validation pass if one is due, and return the calls for its losses.
+
+        A `busy` learner is the last to get a share of it.
+        """
         index = step // self._config.evaluate_every
         # The driver calls this in every turn, so look at the learners only when a pass is due.
         if index <= self._requested or not len(self.windows) or learners.initial_state is None:
             return []
-        nodes = learners.evaluators()
+        nodes = sorted(learners.evaluators(), key=lambda node: node is busy)
         if not nodes:
             return []
         if learners.provisional is not None:  # repeat the pass if the running block fails
