@@ -31,7 +31,7 @@ from workflow.protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
 from workflow.types import Dropped, Frame, Sample
 
-# Below either, the calls to window actors cost the driver more than the frames do.
+# A run with fewer of either is spared the window actors' processes and calls.
 FEWEST_READERS = 4
 FEWEST_FRAMES = 8  # of the first iteration that has any
 

@@ -309,6 +309,31 @@ def test_a_box_that_blows_up_costs_only_its_own_windows(added_singly):
     assert set(added_singly) == {0, 1, 2, 7}
 
 
+def leaves_rest(i, frame):
+    """One box moves a little, and the next by a million times more."""
+    size = {3: 1e-6, 4: 1.0}.get(frame.box.index, 0.0) * (i >= 6)
+    return changed(frame, "u", lambda u: size * u)
+
+
+def varies_then_lacks(i, frame):
+    """One box shows that a field varies, so no box may keep its own for later outputs."""
+    if (i, frame.box.index) == (6, 2):
+        return changed(frame, "k", lambda k: k + 1)
+    return without(frame, "k") if i > 6 else frame
+
+
+@pytest.mark.parametrize("change", [leaves_rest, varies_then_lacks])
+def test_one_box_can_cause_others_to_be_dropped(change):
+    rng = np.random.default_rng(0)
+    outputs = [[change(i, frame) for frame in calm_output(i, rng)] for i in range(9)]
+    windows = Windows(CHAINS[3])
+    for frames in outputs:
+        windows.add(frames)
+    windows.finish()
+    assert any(result.dropped for result in windows.results[6:])
+    assert_same(windows, one_by_one(CHAINS[3], outputs, ())[0])
+
+
 @pytest.mark.usefixtures("small_is_large")
 @pytest.mark.parametrize("large", [False, True])
 def test_killed_actors_cost_no_sample(large):
