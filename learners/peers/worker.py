@@ -667,7 +667,7 @@ class Worker:
         return learner.view_state(*shares) if plain and self._remote else learner.state(*shares)
 
     def digest(self) -> str:
-        """Hash the weights. The driver asks for this when it copies a learner's state."""
+        """Hash the weights. The driver may ask for this when it copies a learner's state."""
         self._make_room()
         digest: str = self.wrapped.digest()
         return digest

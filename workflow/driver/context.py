@@ -11,14 +11,12 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.source.recording import Recorders
 from workflow.driver.source.sources import Source
 from workflow.ingest.coordinator import IngestCoordinator
-from workflow.runtime.dispatcher import Dispatcher, RestartBudget
 from workflow.runtime.executor import Executor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.protocols import ModelTrainer, Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
-from workflow.training.validation.callbacks import CallbackScheduler
 from workflow.training.validation.validator import Validator
 
 
@@ -49,8 +47,6 @@ class DataContext(Protocol):
     journal: Journal
     ledger: Ledger
     executor: Executor
-    dispatcher: Dispatcher
-    restarts: RestartBudget
     source: Source
     recorders: dict[str, Recorders]
     ingest: IngestCoordinator
@@ -81,7 +77,6 @@ class RunContext(DataContext, Protocol):
     """Those of a run with learners; implemented by `workflow.driver.run.Run`."""
 
     learners: LearnerGroup
-    callbacks: CallbackScheduler
 
     @property
     def training(self) -> ModelTrainer: ...
