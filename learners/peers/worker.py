@@ -31,6 +31,7 @@ from learners.peers.overlap import Ready
 from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce, WeighingAllReduce
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
+from learners.peers.sole import SoleGradient
 from learners.peers.step_checks import StepChecker, StepRefused
 from learners.peers.transport import (
     ExchangeFailed,
@@ -75,6 +76,7 @@ TRANSPORTS = {
 NO_STATE = CarriedKeys()
 
 Arrays = Mapping[str, Array]
+OneBuffer = CollectiveMean | SoleGradient  # they have the gradients computed into their own memory
 # A report, or None while an inline rank waits for its peers. Carried state follows it as payloads.
 TrainResult = BlockReport | None | tuple[BlockReport | None, *tuple[Arrays, ...]]
 
@@ -176,7 +178,7 @@ class Worker:
         # Of the current group:
         self._transport: Transport | None = None
         self._channel: Transport | None = None  # the same, with any checksums
-        self._reduction: CollectiveMean | DirectAllReduce | ScheduledAllReduce | None = None
+        self._reduction: OneBuffer | DirectAllReduce | ScheduledAllReduce | None = None
         self._checker = StepChecker()
         self._outgoing: list[Tensor] = []  # buffers for this rank's gradients
 
@@ -284,12 +286,16 @@ class Worker:
         assert transport is not None
         transport.connect(endpoints)
         self._checker = StepChecker(None if self._learner is None else self._learner.checksum)
+        # The digests of scheduled replicas would not show which link damaged a partial sum.
+        settings = self._aggregation
+        self._channel = _checked(transport) if settings.checksums or replicas else transport
+        is_plain_mean = settings.plain and type(settings.rule) is Mean and plan is None
+        if is_plain_mean and transport.group.size == settings.gradients == 1:
+            self._reduction = SoleGradient(self._shape, transport.device)
+            return
         if transport.group.collective:
             self._reduction = CollectiveMean(transport, self._shape)
             return
-        # The digests of scheduled replicas would not show which link damaged a partial sum.
-        needs_checksums = self._aggregation.checksums or replicas
-        self._channel = _checked(transport) if needs_checksums else transport
         if plan is None:
             self._reduction = self._direct_all_reduce(self._channel)
         else:
@@ -436,7 +442,7 @@ class Worker:
         saving_s = time.perf_counter() - began
 
         batches = self._load(items)
-        reports = []
+        reports: list[StepReport] = []
         fault = None
         objection = None
         first_checksum = 0.0
@@ -445,6 +451,8 @@ class Worker:
             if block.checks.first_weights:
                 first_checksum = float(self._checker.checksum())
             for step in block.steps:
+                if reports:  # inline, the peers update first, so that an abort finds equal weights
+                    yield
                 carried = {**self._carried}
                 report = yield from self._step(transport, block, step, batches)
                 report.ended_s = time.perf_counter() - began
@@ -529,7 +537,7 @@ class Worker:
             if problem:
                 report.problems[name] = problem
 
-        if isinstance(self._reduction, CollectiveMean):
+        if isinstance(self._reduction, OneBuffer):
             update = yield from self._reduction.run(
                 step, block.steps[step], compute, report, quorum=block.quorum
             )
@@ -599,7 +607,7 @@ class Worker:
                 self.wrapped.take_weights(step, weights)
         elif self._learner is not None:
             names = [gradient.name for gradient in block.steps[step]]
-            all_used = isinstance(self._reduction, CollectiveMean) and self._reduction.all_used
+            all_used = isinstance(self._reduction, OneBuffer) and self._reduction.all_used
             self._updating = True
             report.lr = self._learner.apply(step, update, names, all_used=all_used)
             self._updating = False

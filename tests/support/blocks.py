@@ -10,11 +10,11 @@ from workflow.training.planners.data_parallel import DataParallelPlanner
 
 
 def use_long_blocks(monkeypatch):
-    """Let inline runs take several steps in a block, as they do on Ray."""
+    """Let inline runs warm up, and take blocks as long as those on Ray."""
     init = DataParallelPlanner.__init__
 
     def with_long_blocks(self, *arguments, **options):
-        init(self, *arguments, **options | {"single_steps": False})
+        init(self, *arguments, **options | {"inline": False})
 
     monkeypatch.setattr(DataParallelPlanner, "__init__", with_long_blocks)
     monkeypatch.setattr(DataParallelPlanner, "block_s", 1e6)  # whatever the machine's speed

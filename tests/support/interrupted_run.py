@@ -39,7 +39,8 @@ def strike(config, folder, number, *, step, inline):
     before = {n: signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)}
     run = make_run(built, folder, inline=inline, on_turn=turn, saved=saved)
     try:
-        with mock.patch.object(data_parallel, "MAX_STEPS", 1):  # a longer block could pass `step`
+        # A longer block could pass `step`.
+        with mock.patch.multiple(data_parallel, MAX_STEPS=1, INLINE_STEPS=1):
             run.go()
     finally:
         for name, handler in before.items():

@@ -99,20 +99,30 @@ def small_config(tmp_path: Path, *overrides: str, text: str = SMALL) -> Config:
     return read_config(path, list(overrides))
 
 
+def use_single_steps(monkeypatch):
+    """Make each step of an inline run a block, for a test that acts at a certain step."""
+    monkeypatch.setattr("workflow.training.planners.data_parallel.INLINE_STEPS", 1)
+
+
 def run_in(
     place: Path,
     *overrides: str,
     inline: bool,
     text: str = SMALL,
     name: str = "run",
-    on_turn: Callable[[Run], None] = lambda run: None,
+    on_turn: Callable[[Run], None] | None = None,
 ) -> Finished:
-    """Run the small workflow to its end, in a folder of that name."""
+    """Run the small workflow to its end, in a folder of that name.
+
+    Inline, `on_turn` sees every step, because each is then a block of its own.
+    """
     built = plan(small_config(place, *overrides, text=text))
     folder = make_run_folder(place / name, "small")
     describe_run(folder, built, inline=inline, command=["test"])
-    run = Run(built, folder, inline=inline, on_turn=lambda: on_turn(run))
+    run = Run(built, folder, inline=inline, on_turn=lambda: on_turn and on_turn(run))
     with pytest.MonkeyPatch.context() as patch:
         if inline:  # an inline reducer cannot freeze, but on a busy machine it can appear late
             patch.setattr(stragglers, "LEAST_S", stragglers.FIRST_S)
+        if on_turn:
+            use_single_steps(patch)
         return Finished(folder, run.go(), run)

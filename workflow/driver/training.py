@@ -112,7 +112,7 @@ def build_trainer(
             needed=plan.learners_per_step,
             rule_for=partial(_rule_for, plan),
             sharded=rule.by_column,
-            single_steps=actors.inline,
+            inline=actors.inline,
         )
 
     return StepEngine(driver, config, feed=feed, learners=learners, group=group, planner=planner)

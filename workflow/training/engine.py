@@ -207,8 +207,8 @@ class StepEngine(StepRecorder):
     def _adapt_length(self, review: Review) -> None:
         self._step_s = review.step_s
         wanted_s = max(self.planner.block_s, review.overhead_s / OVERHEAD)
-        wanted = math.ceil(wanted_s / review.step_s)
-        self._length = min(self.planner.max_steps, wanted, GROWTH * self._length)
+        wanted = wanted_s / review.step_s
+        self._length = math.ceil(min(self.planner.max_steps, wanted, GROWTH * self._length))
 
     def _next_checkpoint(self, after: int) -> int:
         due = _next_multiple(after, self._config.learners.checkpoint_every)
@@ -241,8 +241,10 @@ class StepEngine(StepRecorder):
             if self.feed.snapshot_for(checkpoint) is not None:
                 checkpoint = self._next_checkpoint(checkpoint)
             last = checkpoint + self._config.replay.prefetch - 1
-            horizon = self.steps + min(BLOCKS_AHEAD * self._length, self._room())
-            self.feed.look_ahead(self.steps, min(horizon, last))
+            ahead = min(BLOCKS_AHEAD * self._length, self._room())
+            if math.isinf(self.planner.block_s):  # inline, nothing is gained by drawing early
+                ahead = self._block_length(self.steps)
+            self.feed.look_ahead(self.steps, min(self.steps + ahead, last))
 
     # ------------------------------------------------------------ loss of all learners
 

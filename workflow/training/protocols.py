@@ -151,7 +151,7 @@ class Planner(Protocol):
     """Assigns steps to the ranks of a group, and judges their reports.
 
     Attributes:
-        block_s: The duration to aim for.
+        block_s: The duration to aim for; infinite if timing must not matter, as inline.
         max_steps: The most steps in a block.
     """
 

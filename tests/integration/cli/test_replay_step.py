@@ -126,3 +126,11 @@ def test_a_run_from_before_the_fused_optimizer_is_replayed(run_small):
     assert "fused: false" in config.read_text()
     config.write_text(config.read_text().replace("fused: false", ""))
     assert main(["replay-step", str(run.folder), "4"]) == 0
+
+
+def test_a_step_within_a_block_gets_its_own_digest(run_small, reference_run, capsys):
+    run = run_small("limits.max_steps=12", inline=True)
+    step = next(block["step"] for block in run.events("reduce/block") if block["value"] > 1)
+    digest = reference_run(f"limits.max_steps={step + 1}").summary["weights_digest"]
+    assert main(["replay-step", str(run.folder), str(step)]) == 0
+    assert f"weights after step {step}: {digest}" in capsys.readouterr().out

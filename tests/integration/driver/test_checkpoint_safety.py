@@ -10,6 +10,7 @@ import pytest
 import billow
 from benchmarks.faults.mean_learner import Learner
 from learners.replay import Shard
+from tests.support.runs import use_single_steps
 from transforms.normalise import RunningNormaliser
 from workflow.driver import launch
 from workflow.driver.checkpoints import resume
@@ -55,6 +56,7 @@ def test_half_changed_state_costs_neither_the_weights_nor_an_exact_resume(
     reference_run, run_light, monkeypatch, owner, method, error, call
 ):
     whole = reference_run(*SHORT, light=True)
+    use_single_steps(monkeypatch)
     fail_once(monkeypatch, owner, method, error, call=call)
     failed = run_light(*SHORT, "learners.keep_checkpoints=1", inline=True)
     newest = failed.summary["checkpoint"]

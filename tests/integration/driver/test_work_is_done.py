@@ -5,6 +5,7 @@ import pytest
 
 import billow
 from tests.support.blocks import use_long_blocks
+from tests.support.runs import use_single_steps
 from workflow.errors import NodeLost
 from workflow.state.journal import read_journal
 from workflow.training import step_history
@@ -66,6 +67,8 @@ def test_the_mean_counts_each_micro_batch_once(
     expected = reference_run(*settings, "learners.count=3").summary
     if blocks:
         use_long_blocks(monkeypatch)
+    else:
+        use_single_steps(monkeypatch)
     finished = run_small(*settings, f"learners.count={learners}", inline=True)
     assert finished.summary["weights_digest"] == expected["weights_digest"], finished.explain()
     assert finished.summary["ledger"]["drawn"] == 14 * 3 * 4

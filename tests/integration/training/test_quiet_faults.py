@@ -10,6 +10,7 @@ import billow
 from learners.learner import TorchLearner
 from learners.peers import worker
 from tests.support.blocks import use_long_blocks
+from tests.support.runs import use_single_steps
 from workflow.digests import digest_of_weights
 from workflow.errors import RunFailed
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
@@ -199,6 +200,7 @@ def test_a_lost_gpu_costs_its_share_and_no_sample(
 ):
     longer = "learners.count=5", "limits.max_steps=null", "replay.batches_per_sample=10"
     whole = billow.run(wave_config, *longer, out=tmp_path / "whole", inline=True).summary
+    use_single_steps(monkeypatch)  # so that few steps are drawn before the loss
     monkeypatch.setattr(
         Connector, "on_gpus", property(lambda _: True, lambda *_: None), raising=False
     )

@@ -49,6 +49,7 @@ from workflow.training.voting import VoteResult
 log = logging.getLogger(__name__)
 
 MAX_STEPS = 64  # per block
+INLINE_STEPS = 8  # few, because a stop request and the progress line wait for them
 BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
 COLLECTIVE_BLOCK_S = 1.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
@@ -73,7 +74,8 @@ class DataParallelPlanner:
         needed: The number of learners that a step needs, while none is known to be faulty.
         rule_for: Returns the rule for fewer learners than the configured one needs.
         sharded: Whether all aggregators have the same work.
-        single_steps: Whether each block has one step, so that no result depends on timing.
+        inline: Whether the ranks run in the driver's thread. The length of a block then follows
+            from counts alone, so that no result depends on timing.
     """
 
     def __init__(
@@ -93,10 +95,12 @@ class DataParallelPlanner:
         needed: int,
         rule_for: Callable[[int], Rule],
         sharded: bool,
-        single_steps: bool,
+        inline: bool,
     ) -> None:
         self.reducers = reducers
-        self.max_steps = 1 if single_steps else MAX_STEPS
+        self.max_steps = INLINE_STEPS if inline else MAX_STEPS
+        if dealer.past is not None:  # any step may have a digest in the log to compare with
+            self.max_steps = 1
         self._driver = driver
         self._config = config
         self._learners = learners
@@ -110,7 +114,7 @@ class DataParallelPlanner:
         self._needed = needed
         self._rule_for = rule_for
         self._sharded = sharded
-        self._warms_up = not single_steps
+        self._inline = inline
 
         self._carried = reducers.carried
         self._reader = ReportReader(driver.journal, self._carried.observer, learners)
@@ -128,6 +132,8 @@ class DataParallelPlanner:
 
     @property
     def block_s(self) -> float:
+        if self._inline:
+            return math.inf
         wanted_s = BLOCK_S_PER_LEARNER * len(self._learners.members)
         shortest_s = COLLECTIVE_BLOCK_S if self._connector.collective else BLOCK_S
         return min(max(shortest_s, wanted_s), LONGEST_BLOCK_S)
@@ -169,7 +175,7 @@ class DataParallelPlanner:
         return self._request(assignment, steps)
 
     def can_queue(self) -> bool:
-        if self._votes or self._dealer.past or self.reducers.wanted or self.max_steps == 1:
+        if self._votes or self._dealer.past or self.reducers.wanted or self._inline:
             return False
         if not self._assignments:  # the ranks are connecting, or testing their links
             return False
@@ -203,7 +209,7 @@ class DataParallelPlanner:
         if first.batches:
             if not learners.example_works:
                 learners.example = next(iter(first.batches.values()))
-            if self._warms_up and not learners.warm_up():
+            if not (self._inline or learners.warm_up()):
                 return []
         if self._links.busy() or self._soundness.busy() or self._set_aside():
             return []
