@@ -3,6 +3,7 @@
 import os
 import random
 import signal
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -73,3 +74,22 @@ def tracked(a, fails_to_close=False):
         RUNNING.remove(entry)
         if fails_to_close:
             raise OSError("cannot clean up")
+
+
+def changing(seed, cells=4):
+    """Changes one array in place. Times, parameters, types and records vary between outputs."""
+    u = np.zeros((2, cells), np.float32)
+    for step in range(40):
+        u += np.random.rand(*u.shape) * 1.5**step
+        output = {"u": u, "time": 0.1 * step**2, "step": 3 * step, "spacing": (0.5, 0.25)}
+        if step % 7 != 5:
+            output["v"] = u.astype(np.float64 if step % 11 == 9 else np.float32) - seed
+        if step % 3:
+            output["inflow"] = step / 2
+        yield output
+
+
+def origin(seed, folder):
+    """Notes the command of its process, which a fork inherits from its server."""
+    Path(folder, f"origin-{seed}").write_text(" ".join(sys.orig_argv))
+    yield from ramp(1, seed)

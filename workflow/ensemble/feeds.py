@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from workflow import streams
 from workflow.digests import digest_of
 from workflow.errors import NodeLost
+from workflow.stored import LARGE_BYTES
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep
@@ -113,6 +114,36 @@ def open_layout(layout: Layout, stream: str, warnings: StreamWarnings) -> Iterat
         notices=warnings,
         fresh=True,
     )
+
+
+class LayoutOpener:
+    """Opens the layouts of one feed, and parses small fields only when their form changes."""
+
+    def __init__(self, stream: str) -> None:
+        self._stream = stream
+        self._warnings = StreamWarnings(stream)
+        self._parsed: tuple[object, Iteration] | None = None  # with its form; it keeps its arrays
+
+    def __call__(self, layout: Layout) -> Iteration:
+        """Return the same as `open_layout`."""
+        places = [
+            (
+                name,
+                array.dtype,
+                array.shape,
+                [(start, block.shape) for start, block in array.blocks],
+            )
+            for name, array in layout.variables.items()
+        ]
+        form = (layout.static, places)
+        if self._parsed is not None and self._parsed[0] == form:
+            arrival = self._parsed[1].repeated(LayoutStep(layout), layout.iteration, lambda: None)
+            arrival.read_stamp()
+            return arrival
+        arrival = open_layout(layout, self._stream, self._warnings)
+        may_repeat = layout.static is not None and not arrival.contents.species()
+        self._parsed = (form, arrival) if may_repeat and arrival.size() < LARGE_BYTES else None
+        return arrival
 
 
 def _digest(layout: Layout) -> str:

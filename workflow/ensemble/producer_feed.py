@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +12,7 @@ from workflow.ensemble.feeds import Output
 from workflow.ensemble.members import MemberProducer
 from workflow.errors import NodeLost
 from workflow.source_abilities import discard_iterations
-from workflow.streams.generator import is_generator
+from workflow.streams.generator import GeneratorProducer, is_generator
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Layout
@@ -24,24 +23,24 @@ log = logging.getLogger(__name__)
 
 
 class ProducerFeed:
-    """Steps a member's producer in the calling thread."""
+    """Steps a member's producer in the calling thread.
+
+    Attributes:
+        global_state: The member's. Keep it active during several polls to swap it only once.
+    """
 
     pid: int | None = None
     empty_at = 0.0
 
     def __init__(self, template: Mapping[str, Any], member: MemberSpec) -> None:
-        self._isolated: Callable[[], AbstractContextManager[None]] = nullcontext
-        if not is_generator(template):  # which has its own state already
-            self._isolated = GlobalState(member.seed).active
-        with self._isolated():
-            self._producer = MemberProducer.of(template, member)
+        self._producer, self.global_state = _isolated_producer(template, member)
         self._iterations = self._producer.iterations(member.seed, hosting=Hosting.INLINE)
         self._state = StreamState.RUNNING
         self._last: Layout | None = None
 
     def poll(self) -> Output | None:
         try:
-            with self._isolated():
+            with self.global_state.active():
                 frames = next(self._iterations, None)
         except (Exception, SystemExit) as e:  # a plug-in may raise anything
             log.info("A member failed.", exc_info=True)
@@ -58,5 +57,18 @@ class ProducerFeed:
         return self._state
 
     def close(self) -> None:
-        with self._isolated():
+        with self.global_state.active():
             discard_iterations(self._iterations)
+
+
+def _isolated_producer(
+    template: Mapping[str, Any], member: MemberSpec
+) -> tuple[MemberProducer, GlobalState]:
+    if not is_generator(template):
+        state = GlobalState(member.seed)
+        with state.active():
+            return MemberProducer.of(template, member), state
+    built = MemberProducer.of(template, member)  # first, as its arguments may import PyTorch
+    assert isinstance(built.producer, GeneratorProducer)
+    built.producer.state = GlobalState(member.seed)
+    return built, built.producer.state

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
-from workflow.ensemble.feeds import Feed, Output, open_layout
+from workflow.ensemble.feeds import Feed, LayoutOpener, Output
 from workflow.ensemble.live_feed import close_idle_helpers
+from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.messages import (
@@ -27,21 +29,24 @@ from workflow.ingest.messages import (
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Transform
+from workflow.stored import LARGE_BYTES
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.step import StreamWarnings, take_warnings
+from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.streams.status import OVER
 from workflow.types import StreamState
 
 POLL_S = 0.002  # between polls of feeds that have no output
 QUICK_S = 0.05  # samples wait for further outputs only as long as those take less than this
+BURST = 16  # small, quick outputs that a member computes in a row
 
 
 @dataclass
 class _OpenFeed:
     feed: Feed
-    warnings: StreamWarnings
+    open_layout: LayoutOpener
     count: int = 0  # outputs so far
+    size_bytes: int = 0  # of the last one
 
 
 class _HeldOutputReader:
@@ -70,7 +75,7 @@ class MemberActor:
     """Reads the feeds that the driver opens in it, and transforms their outputs on request.
 
     Args:
-        queue: Largest number of outputs to hold of each feed.
+        queue: Number of outputs to hold of each feed. A burst may exceed it.
         chain: The transforms, in order.
         tiles: Number of tiles per axis, to use instead of the members' boxes.
         **arguments: See `TransformActor`.
@@ -120,7 +125,7 @@ class MemberActor:
         updates: dict[int, FeedUpdate] = {}
         for number, make in request.opens.items():
             try:
-                self._feeds[number] = _OpenFeed(make(), StreamWarnings(self._reader.name))
+                self._feeds[number] = _OpenFeed(make(), LayoutOpener(self._reader.name))
             except BillowError as e:
                 updates[number] = FeedUpdate(failure=str(e))
         began = time.monotonic()
@@ -179,18 +184,24 @@ class MemberActor:
     def _fill(self, number: int) -> FeedUpdate:
         """Read a feed's outputs while they come quickly, and close it after the last."""
         update = FeedUpdate()
-        feed = self._feeds[number].feed
+        opened = self._feeds[number]
+        feed = opened.feed
+        state = feed.global_state if isinstance(feed, ProducerFeed) else None
         try:
-            while self._has_room(number):
-                began = time.monotonic()
-                output = feed.poll()
-                if output is None:
-                    update.state = feed.state()
-                    break
-                update.outputs.append(self._hold(number, output))
-                self._slow = time.monotonic() - began > QUICK_S
-                if self._slow:
-                    break
+            with state.active() if state else nullcontext():
+                in_burst = False
+                while in_burst or self._has_room(number):
+                    began = time.monotonic()
+                    output = feed.poll()
+                    if output is None:
+                        update.state = feed.state()
+                        break
+                    update.outputs.append(self._hold(number, output))
+                    self._slow = time.monotonic() - began > QUICK_S
+                    if self._slow:
+                        break
+                    length = min(BURST, LARGE_BYTES // max(1, opened.size_bytes))
+                    in_burst = state is not None and len(update.outputs) < length
         except BillowError as e:
             update.failure = str(e)
         if update.failure or update.state in OVER:
@@ -202,7 +213,8 @@ class MemberActor:
         feed = self._feeds[number]
         output_id = OutputId(number, feed.count)
         feed.count += 1
-        written = open_layout(output.content, self._reader.name, feed.warnings)
+        written = feed.open_layout(output.content)
+        feed.size_bytes = written.size()
         self._held[output_id] = written
         arrival = tiled(written, self._tiles)
         records = arrival.offers()
@@ -211,7 +223,7 @@ class MemberActor:
             time_s=arrival.time_s,
             boxes=arrival.boxes,
             records=records,
-            size_bytes=arrival.size(),
+            size_bytes=feed.size_bytes,
             usable=not chains.missing_records(self._chain, records),
         )
         held = HeldOutput(id=output_id, written_boxes=len(written.boxes), info=info)

@@ -20,6 +20,7 @@ from workflow.ensemble.feeds import MakeFeed, Output
 from workflow.ensemble.multiplexer import Published
 from workflow.errors import BillowError, NodeLost
 from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.member_actor import BURST, QUICK_S
 from workflow.ingest.member_stream import MemberStream, RemoteFeed
 from workflow.ingest.messages import (
     HeldOutput,
@@ -57,7 +58,8 @@ class MemberIngest(IngestCoordinator):
         source: The ensemble's timeout, and the number of outputs to hold of each member.
         inline: Whether the actors run in the driver's thread.
         backlog: Whether more small outputs than the prefetch limit may wait for replay. Training
-            then continues while the processes of the next members start.
+            then continues while the processes of the next members start, and a burst of outputs
+            is transformed in one call.
         **arguments: See `IngestCoordinator`.
     """
 
@@ -77,9 +79,10 @@ class MemberIngest(IngestCoordinator):
         self._queue = source.stream.queue
         self._silence_s = source.stream.idle_timeout_s
         self._actors_compute = merged.members.in_feeds  # rather than read other processes' output
-        self._output_timeout_s = source.ensemble.timeout_s or math.inf
+        self._output_timeout_s = (source.ensemble.timeout_s or math.inf) + BURST * QUICK_S
         self._wait_s = 0.0 if inline else WAIT_S  # the inline executor does the waiting
-        self._backlog = MAX_BACKLOG if backlog and not self._actors_compute else 1
+        longest = BURST if self._actors_compute else MAX_BACKLOG
+        self._backlog = longest if backlog else 1
         self._feeds: dict[int, RemoteFeed] = {}
         self._feed_numbers = itertools.count()
         self._published_at = time.monotonic()

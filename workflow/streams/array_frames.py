@@ -70,6 +70,7 @@ class FrameBuilder:
         self._software = software
         self._on_grid: set[str] = set()  # records
         self._off_grid: set[str] = set()
+        self._described: tuple[object, Series, Box] | None = None  # the last form of the arrays
 
     def build(
         self,
@@ -103,7 +104,11 @@ class FrameBuilder:
             for name, array in meshes.items()
             if (record := name.partition("/")[0]) in self._off_grid or array.shape != grid
         }
-        series, box = self._describe(meshes, records, grid, beside, first=after is None)
+        form = (list(meshes), list(records), grid, beside)
+        if self._described is None or self._described[0] != form:
+            description = self._describe(meshes, records, grid, beside, first=after is None)
+            self._described = (form, *description)
+        _, series, box = self._described
         time_s = check_parameters({"time": step * self._dt if time is None else time})["time"]
         self._off_grid |= beside.keys()
         self._on_grid = (self._on_grid | names) - self._off_grid

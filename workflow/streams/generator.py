@@ -44,12 +44,17 @@ class GeneratorProducer:
     """Runs a function that yields one dict per output; see docs/your-simulation.md.
 
     The records and the grid are known only once `iterations` has given the first output.
+
+    Attributes:
+        state: The global state of the function, if the caller provides it. The caller can then keep
+            it active for several outputs.
     """
 
     def __init__(self, function: plugins.Call) -> None:
         self._function = function
         self._series: Series | None = None
         self._builder = FrameBuilder()
+        self.state: GlobalState | None = None
         known = plugins.parameters_of(function.target) or {}
         self._seeded = "seed" in known and "seed" not in function.arguments
         required = (
@@ -77,7 +82,7 @@ class GeneratorProducer:
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Generator[tuple[Frame, ...]]:
         self._series, geometry, after = None, dict[str, Any](), None
-        state, outputs, timed = GlobalState(seed), self._outputs(seed), False
+        state, outputs, timed = self.state or GlobalState(seed), self._outputs(seed), False
         try:
             while True:
                 with state.active():
@@ -92,7 +97,8 @@ class GeneratorProducer:
                 timed = output.get("time") is not None
                 series, frame = self._frame(output, geometry, after)
                 self._series, after = self._series or series, frame.iteration
-                self._check_like_first(series, frame)
+                if series is not self._series:
+                    self._check_like_first(series, frame)
                 yield (replace(frame, units=series.units),)
         finally:
             with state.active():

@@ -35,20 +35,26 @@ class GlobalState:
             "numpy": partial(np.random.seed, numpy),
         }
         self._environment: Environment | None = None  # None until the first turn has ended
+        self._is_active = False
         if torch := sys.modules.get("torch"):
             self._own["torch"] = partial(torch.default_generator.manual_seed, pytorch)
 
     @contextmanager
     def active(self) -> Iterator[None]:
         """Use the generator's state within the block, and the previous state after it."""
+        if self._is_active:
+            yield
+            return
         outer = _capture()
         outer_environment = dict(os.environb)
         _apply(self._own)
         if self._environment is not None:
             _change_environment(outer_environment, self._environment)
         try:
+            self._is_active = True
             yield
         finally:
+            self._is_active = False
             self._own = _capture()
             self._environment = dict(os.environb)
             _apply(outer)

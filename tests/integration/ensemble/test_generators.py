@@ -12,6 +12,7 @@ import torch
 import billow
 from learners.supervised import Supervised
 from tests.support import generators
+from tests.support.runs import use_single_steps
 from transforms.fields import NextStep
 from workflow.driver.checks.dry_run import dry_run
 from workflow.driver.folder import make_run_folder
@@ -21,7 +22,7 @@ from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.history import journal_path
 from workflow.errors import NodeLost
 from workflow.garbage import collection_paused
-from workflow.ingest.member_actor import MemberActor
+from workflow.ingest.member_actor import BURST, MemberActor
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
 from workflow.streams.openpmd.layout import build_layout
@@ -179,7 +180,7 @@ def test_a_member_that_raises_is_retried(tmp_path, whole):
     assert same_result(summary, whole)
 
 
-def run_with_deaths(settings, folder, calls, monkeypatch):
+def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
     """Run inline, and let the transform actor die during each of these calls."""
     exchange, count = MemberActor.exchange, iter(range(10**6))
 
@@ -192,12 +193,22 @@ def run_with_deaths(settings, folder, calls, monkeypatch):
     monkeypatch.setattr(MemberActor, "exchange", dying)
     # An output that is slow to come would change which call carries which outputs.
     monkeypatch.setattr("workflow.ingest.member_actor.QUICK_S", math.inf)
+    if burst == 1:
+        use_single_steps(monkeypatch)
+    for module in ("member_actor", "members"):
+        monkeypatch.setattr(f"workflow.ingest.{module}.BURST", burst)
     return Run(load_plan(settings), make_run_folder(folder, ""), inline=True).go()
 
 
-@pytest.mark.parametrize("calls", [{0}, {1}, {3}, {4}, {2, 3}, {5, 7}, {9}, {13}])
-def test_a_dead_actor_loses_no_output(tmp_path, whole, monkeypatch, calls):
-    summary = run_with_deaths(config(SIX), tmp_path / "run", calls, monkeypatch)
+@pytest.mark.parametrize(
+    ("burst", "calls"),
+    [
+        *((1, calls) for calls in [{0}, {1}, {3}, {4}, {2, 3}, {5, 7}, {9}, {13}]),
+        *((BURST, calls) for calls in [{0}, {1}, {3}, {2, 3}]),
+    ],
+)
+def test_a_dead_actor_loses_no_output(tmp_path, whole, monkeypatch, burst, calls):
+    summary = run_with_deaths(config(SIX), tmp_path / "run", calls, monkeypatch, burst)
     assert (summary["status"], summary["ledger_closed"]) == ("ended", True)
     assert summary["ensemble"]["retries"] > 0
     assert same_result(summary, whole)

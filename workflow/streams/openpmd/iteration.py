@@ -122,12 +122,17 @@ class Iteration:
         else:
             self.contents = like.again(step, iteration=number)
         self.meshes = Meshes(self.contents)
-        unit_s = self.contents.number(base + "timeUnitSI", 1.0)
-        self.time_s = self.contents.number(base + "time", float(number)) * unit_s
-        self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
-        self.member, self.parameters = decode_label(step.attribute(base + LABEL))
+        self.read_stamp()
         self._box_layout = find_boxes(self.meshes, hosts)
         self.boxes = self._box_layout.boxes
+
+    def read_stamp(self) -> None:
+        """Set the times, the member and the parameters from the step's attributes."""
+        base = self.contents.base
+        unit_s = self.contents.number(base + "timeUnitSI", 1.0)
+        self.time_s = self.contents.number(base + "time", float(self.iteration)) * unit_s
+        self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
+        self.member, self.parameters = decode_label(self._step.attribute(base + LABEL))
 
     def repeated(self, step: StreamStep, number: int, on_release: Callable[[], None]) -> Iteration:
         """Return an iteration with the same meshes and boxes, and no particles, without parsing.
