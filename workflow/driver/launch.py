@@ -23,6 +23,7 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import Plan, plan
 from workflow.driver.run import make_run
 from workflow.driver.undo import FolderState
+from workflow.ensemble.members import actors_compute
 from workflow.errors import ConfigError, RunFailed
 from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
@@ -110,7 +111,8 @@ def _planned(
             loaded = curriculum.with_adapted_validation(loaded, load_config(config))
         built = _plan_of(loaded, config)
         check_loggers(built.config)
-        with nullcontext() if inline else fork_server.for_readers(loaded):  # while Ray starts
+        has_readers = not (inline or actors_compute(loaded.source, inline=False))
+        with fork_server.for_readers(loaded) if has_readers else nullcontext():  # while Ray starts
             yield built
 
 

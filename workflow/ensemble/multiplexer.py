@@ -30,11 +30,11 @@ from workflow.ensemble.feeds import OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
 from workflow.ensemble.joined_feed import finished_feed
 from workflow.ensemble.live_feed import close_idle_helpers
+from workflow.ensemble.members import actors_compute
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.errors import BillowError, DataError, NodeLost
 from workflow.state.journal import Journal
-from workflow.streams.generator import is_generator
 from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, encode_label
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
@@ -90,12 +90,7 @@ class Multiplexer:
         self._source = config.source
         self._ensemble = config.source.ensemble
         self._folder = folder.absolute()
-        template = config.source.producer
-        self.in_feeds = (
-            template is not None
-            and not self._ensemble.launcher
-            and (inline or (is_generator(template) and not config.source.record))
-        )
+        self.in_feeds = actors_compute(config.source, inline=inline)
         self._open_feed: OpenFeed = lambda index, make: make()
         self._on_repeated: Callable[[int, int, Output], None] = lambda *_: None
         self._history = read_history(folder)

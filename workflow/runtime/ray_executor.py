@@ -29,6 +29,7 @@ from ray.experimental import get_local_object_locations
 from ray.util.metrics import Counter
 
 from workflow.diagnosis import activity
+from workflow.ensemble.members import actors_compute
 from workflow.errors import (
     MISPLACED,
     ClusterLost,
@@ -429,6 +430,7 @@ class RayExecutor:
         self._excluded: set[tuple[str, str]] = set()  # GPUs, as (host, ID)
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
+        self._reads_streams = True
         self._helpers = NodeHelpers(self._ray_works)
         self._relays = Relays()
         self._node_ids: dict[ActorHandle, str] = {}  # of the learners on a cluster
@@ -447,6 +449,7 @@ class RayExecutor:
     def configure(self, config: Config, folder: Path) -> None:
         """Adapt placement, default GPU shares and clean-up to a run, before starting actors."""
         self._folder = folder
+        self._reads_streams = not actors_compute(config.source, inline=False)
         self._counts = {str(kind): n for kind, n in config.nodes.items()}
         learners = config.nodes["learner"]
         if config.learners.model.get("device") != "cpu":
@@ -616,6 +619,7 @@ class RayExecutor:
         if self._monitor.problem is not None:  # the run is ending, and Ray might never answer
             raise self._monitor.problem
         # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
+        # All other actors are forks of the server that has PyTorch.
         tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
         shares = len(self._groups.get(name, [name]))  # a replay server reserves for each shard
         actor = self._actor_class.options(
@@ -623,7 +627,7 @@ class RayExecutor:
             num_gpus=self._gpus.get(kind, 0),
             max_restarts=0,
             max_task_retries=0,
-            runtime_env=tuned if kind in READERS else None,
+            runtime_env=tuned if kind in READERS and self._reads_streams else None,
             **self._placement(name, kind, on),
         ).remote(
             PausingCollection(factory),

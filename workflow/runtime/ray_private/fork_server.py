@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 SERVER_MODULE = "workflow.runtime.ray_private.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
 READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
+MEMBERS = ("workflow.ingest.member_actor", "workflow.ensemble.producer_feed", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
@@ -42,8 +43,10 @@ _processes: list[subprocess.Popen[bytes]] = []
 
 
 def for_learners(config: Config) -> AbstractContextManager[None]:
-    """Return the context of the server for all actors but the readers."""
-    return _for_run(config, modules_for(config), python_environment())
+    """Return the context of the server for all actors but the readers of streams."""
+    may_compute_members = config.source.ensemble and config.source.producer
+    modules = [*modules_for(config), *(MEMBERS if may_compute_members else ())]
+    return _for_run(config, modules, python_environment())
 
 
 def for_readers(config: Config) -> AbstractContextManager[None]:
