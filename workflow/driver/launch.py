@@ -12,6 +12,7 @@ from typing import Any
 
 from workflow.compat.stored_text import keep_stored_text
 from workflow.config.loader import Config, load_config
+from workflow.config.member_hosting import actors_compute
 from workflow.driver.checkpoints import continuation, curriculum
 from workflow.driver.checkpoints.resume import (
     LoadedCheckpoint,
@@ -23,7 +24,6 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import Plan, plan
 from workflow.driver.run import make_run
 from workflow.driver.undo import FolderState
-from workflow.ensemble.members import actors_compute
 from workflow.errors import ConfigError, RunFailed
 from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers

@@ -9,23 +9,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow import plugins
-from workflow.config.source import SourceConfig
 from workflow.ensemble.design import MemberSpec
 from workflow.errors import ConfigError
 from workflow.protocols import Producer
 from workflow.source_abilities import close_iterations
-from workflow.streams.generator import build_producer, is_generator
+from workflow.streams.generator import build_producer
 from workflow.types import Frame, Hosting, Series
 
 BUILT_IN = ("member", "seed", "attempt", "output")  # placeholders besides the parameters
 PLACEHOLDER = re.compile(r"\{(\{[\w.]+\})\}|(?<!\$)\{([^\W\d][\w.]*)\}")
-
-
-def actors_compute(source: SourceConfig, *, inline: bool) -> bool:
-    """Return whether the transform actors compute an ensemble's members, and so read no stream."""
-    if source.ensemble is None or source.producer is None or source.ensemble.launcher:
-        return False
-    return inline or (is_generator(source.producer) and not source.record)
 
 
 def fill_in(arguments: Sequence[str], values: Mapping[str, Any]) -> list[str]:

@@ -24,13 +24,13 @@ from typing import Any
 import numpy as np
 
 from workflow.config.loader import Config
+from workflow.config.member_hosting import actors_compute
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
 from workflow.ensemble.joined_feed import finished_feed
 from workflow.ensemble.live_feed import close_idle_helpers
-from workflow.ensemble.members import actors_compute
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.errors import BillowError, DataError, NodeLost

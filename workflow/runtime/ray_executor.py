@@ -28,8 +28,8 @@ import ray.exceptions
 from ray.experimental import get_local_object_locations
 from ray.util.metrics import Counter
 
+from workflow.config.member_hosting import actors_compute
 from workflow.diagnosis import activity
-from workflow.ensemble.members import actors_compute
 from workflow.errors import (
     MISPLACED,
     ClusterLost,

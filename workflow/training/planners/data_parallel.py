@@ -175,7 +175,7 @@ class DataParallelPlanner:
         return self._request(assignment, steps)
 
     def can_queue(self) -> bool:
-        if self._votes or self._dealer.past or self.reducers.wanted or self._inline:
+        if self._votes or self.reducers.wanted or self._inline or self.max_steps == 1:
             return False
         if not self._assignments:  # the ranks are connecting, or testing their links
             return False
