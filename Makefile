@@ -7,29 +7,35 @@ JOBS ?= 2
 # Tests start hundreds of interpreters, which must be allowed to cache their bytecode.
 TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
-FORKS = --forks
-IN_PARALLEL = $(FORKS) -n $(JOBS) --dist loadfile --no-loadscope-reorder
+IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
+NOT_FAST = always or medium or slow or serial
 SERIAL_FILES = $(shell grep -rl --include='test_*.py' mark.serial tests)
-SKIP = --skip-unchanged
+IN_PART = $(if $(PART),--part=$(PART))
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 
-.PHONY: run test test-slow test-all kernels lint docs bench clean
+.PHONY: run test test-fast test-slow test-all kernels lint docs bench clean
 
 run: .venv/installed
 	$(BIN)/billow run $(CONFIG) --page
 
+# mypy uses one core, so the tests start beside it.
+test: .venv/installed-test
+	$(MAKE) --no-print-directory --keep-going --jobs=2 lint test-fast
+
 # The markers are in tests/conftest.py. Each test's time goes to build/reports/.
-test: lint kernels
-	$(PYTEST) $(IN_PARALLEL) -m "not slow and not serial" --junitxml=build/reports/fast.xml
+test-fast: kernels
+	$(PYTEST) --forks $(IN_PARALLEL) -m "not ($(NOT_FAST))" --junitxml=build/reports/fast.xml
 
 test-slow: kernels
-	$(PYTEST) $(SKIP) $(IN_PARALLEL) -m "slow and not serial" --junitxml=build/reports/slow.xml
-	$(PYTEST) $(SKIP) -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
+	$(TEST_PYTHON) -m tests.support.schedule
+	$(PYTEST) --budget -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
+	$(PYTEST) --budget --forks $(IN_PARALLEL) -m "($(NOT_FAST)) and not serial" \
+		--junitxml=build/reports/slow.xml
 
-test-all: SKIP =
-test-all: FORKS =
-test-all: docs test test-slow
-	.ci/versions
+# `make test-all PART=2` runs one part. The first also has the linters and the manual.
+test-all: kernels $(if $(filter-out 1,$(PART)),,lint docs)
+	$(PYTEST) $(IN_PART) -m serial $(SERIAL_FILES)
+	$(PYTEST) $(IN_PART) $(IN_PARALLEL) -m "not serial"
 
 kernels: .venv/installed-test
 	$(TEST_PYTHON) -m tests.support.compile_kernels

@@ -54,6 +54,7 @@ def hands(dealt):
     return {name: [box.index for box in mine] for name, mine in dealt.items()}
 
 
+@pytest.mark.medium
 @every
 @given(boxes=iterations(), readers=READERS, iteration=st.integers(0, 2**40))
 def test_each_box_goes_to_one_reader_or_all_to_all(assignment, boxes, readers, iteration):
@@ -69,6 +70,7 @@ def test_each_box_goes_to_one_reader_or_all_to_all(assignment, boxes, readers, i
     check_assignment(assignment.deal(boxes, readers, iteration=iteration), boxes, assignment)
 
 
+@pytest.mark.medium
 @every
 @given(boxes=iterations(), readers=READERS, data=st.data())
 def test_the_order_of_boxes_and_readers_does_not_matter(assignment, boxes, readers, data):
@@ -78,6 +80,7 @@ def test_the_order_of_boxes_and_readers_does_not_matter(assignment, boxes, reade
     assert hands(assignment.deal(shuffled, others, iteration=7)) == wanted
 
 
+@pytest.mark.medium
 @every
 @given(boxes=iterations(), readers=READERS)
 def test_a_deal_is_told_by_nothing_but_its_arguments(assignment, boxes, readers):
@@ -151,6 +154,7 @@ def test_the_fullest_reader_has_at_most_four_thirds_of_the_best_deal(weights, co
     assert fullest <= (4 / 3 - 1 / (3 * count)) * best + 1e-9
 
 
+@pytest.mark.medium
 @given(boxes=iterations(), readers=READERS)
 def test_slabs_do_not_interleave(boxes, readers):
     for assignment, axis in ((Slabs(axis="x"), 0), (Slabs(axis="y"), 1)):

@@ -38,6 +38,7 @@ def hold_first(producer, reader):
     return arrival
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("on_full", "delivered"),
     [

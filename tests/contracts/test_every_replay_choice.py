@@ -78,6 +78,7 @@ def go_on(made, first, last):
 # ---------------------------------------------------------------- promises of all
 
 
+@pytest.mark.medium
 @every
 def test_a_shard_that_was_restored_goes_on_bit_for_bit(choices):
     going, restored = shard(choices), shard(choices)
@@ -91,6 +92,7 @@ def test_a_shard_that_was_restored_goes_on_bit_for_bit(choices):
     assert all(one[name].tobytes() == other[name].tobytes() for name in one)
 
 
+@pytest.mark.medium
 def test_any_keep_goes_with_any_evict_and_any_draw():
     keeps = [Uniform(), Everyone(), TimeBalanced(bins=4)]
     evicts = [Uniform(), Oldest(), TimeBalanced(bins=4), ByLoss()]
@@ -101,6 +103,7 @@ def test_any_keep_goes_with_any_evict_and_any_draw():
         assert go_on(restored, 30, 40) == go_on(going, 30, 40), (keep, evict, draw)
 
 
+@pytest.mark.medium
 @every
 def test_what_lies_on_disk_comes_back_bit_for_bit(choices, tmp_path):
     spilled = shard(choices, memory_bytes=5 * 4 * (2 * POINTS + 2), folder=tmp_path)  # 5 of 15
@@ -179,6 +182,7 @@ HELD = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", HELD)
 def test_who_is_held_after_many_offers_has_the_chance_it_should_have(name):
     """One of those held is looked at in each of many runs, so that the counts are independent."""
@@ -230,6 +234,7 @@ DRAWN = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("draw", DRAWN, ids=repr)
 def test_who_is_replayed_has_the_chance_it_should_have(draw):
     """With one replayed row a batch, draws are independent. The loss falls from place to place."""

@@ -59,6 +59,7 @@ def sent_bytes(state):
     return state.transport.sent_bytes
 
 
+@pytest.mark.medium
 def test_outstanding_exchanges_arrive_intact(members, scheme):
     form(members, scheme)
     buckets = [[1], [300_001, 0, 5], [], [0], [17] * 40, [2**18], [3]]
@@ -90,6 +91,7 @@ def test_a_group_of_one(members, scheme):
     regroup(members[:1], scheme)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_peer_killed_during_a_transfer(members, scheme, rank):
     form(members, scheme)
@@ -104,6 +106,7 @@ def test_a_peer_killed_during_a_transfer(members, scheme, rank):
     fail_and_regroup(members, scheme)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("scheme", ["gloo", "nccl"])
 def test_a_peer_killed_during_a_sum(members, scheme):
     form(members, scheme)
@@ -136,6 +139,7 @@ def test_a_peer_closes_while_the_others_wait_for_it(members, scheme):
     fail_and_regroup(members, scheme)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_peer_leaves_while_another_waits_for_a_third(members, scheme, killed):
     if len(members) < 3:
@@ -151,6 +155,7 @@ def test_a_peer_leaves_while_another_waits_for_a_third(members, scheme, killed):
     fail_and_regroup([waiting, busy], scheme)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("connected", [False, True])
 def test_a_frozen_peer_causes_a_timeout(members, scheme, connected):
     waiting, frozen = pair = members[:2]
@@ -193,6 +198,7 @@ def discard(state):
     vars(state).clear()
 
 
+@pytest.mark.medium
 def test_closing_releases_files_and_threads(members, scheme):
     def usage():
         return [n for x in members for n in (x.process.num_fds(), x.process.num_threads())]

@@ -189,6 +189,7 @@ def test_particles_lie_in_the_box_of_their_frame(producer):
                     assert inside.max() < 1
 
 
+@pytest.mark.medium
 def test_one_thread_and_processes_give_the_same_bits(producer):
     assert same(numbers(producer, 5, Hosting.INLINE), numbers(producer, 5, Hosting.PROCESSES))
 
@@ -199,6 +200,7 @@ def test_the_same_seed_gives_the_same_numbers(case, producer):
     assert same(first, numbers(producer, 6, Hosting.INLINE)) is not case.draws
 
 
+@pytest.mark.medium
 def test_frames_hold_until_the_next_are_asked_for(producer):
     run = producer.iterations(1, hosting=Hosting.PROCESSES)
     held = next(run)

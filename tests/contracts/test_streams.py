@@ -137,6 +137,7 @@ def carrier(request, tmp_path):
     made.stop()
 
 
+@pytest.mark.medium
 def test_every_value_unit_offset_and_time_arrives_and_the_end_is_an_end(carrier):
     reader = carrier.reader()
     assert isinstance(reader, StreamReader)
@@ -158,6 +159,7 @@ def test_every_value_unit_offset_and_time_arrives_and_the_end_is_an_end(carrier)
     reader.close()
 
 
+@pytest.mark.medium
 def test_a_species_that_is_absent_is_a_reason_and_an_empty_box_is_an_empty_array(carrier):
     reader = carrier.reader()
     seen = kit.collect(reader, pump=carrier.pump, records=["i/momentum", "i/mass"], boxes=[0, 2])
@@ -182,6 +184,7 @@ def test_a_species_that_is_absent_is_a_reason_and_an_empty_box_is_an_empty_array
         assert empty.arrays["i/momentum/x"].dtype == np.float32
 
 
+@pytest.mark.medium
 def test_only_the_named_records_and_particles_of_the_named_boxes_come(carrier):
     draw = chains.draw_ranges([Subsample(particles=3, ranges=2)], seed=1)
     reader = carrier.reader()
@@ -200,6 +203,7 @@ def test_only_the_named_records_and_particles_of_the_named_boxes_come(carrier):
         np.testing.assert_array_equal(frame.arrays["e/mass"], np.full(3, 0.003))
 
 
+@pytest.mark.medium
 def test_a_reader_holds_one_iteration_at_a_time_and_arrays_outlive_it(carrier):
     reader = carrier.reader()
     found = []

@@ -124,12 +124,14 @@ def rollout_errors(text):
     return {who: float(value) for who, value in re.findall(r"20 steps, (\w+): (\S+)", text)}
 
 
+@pytest.mark.always
 def test_tutorial_leads_from_the_wheel_to_a_live_loss_and_a_picture(tutorial):
     folder, _, metrics = tutorial
     assert "billow_loss{" in metrics
     assert (folder / "rollout.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.always
 def test_tutorial_rollout_beats_persistence_as_shown(tutorial):
     """The tutorial's script computes both errors in NumPy, from the solver's own output."""
     real = rollout_errors(tutorial[1][-1])
@@ -137,6 +139,7 @@ def test_tutorial_rollout_beats_persistence_as_shown(tutorial):
     assert real == pytest.approx(rollout_errors(TUTORIAL.read_text(encoding="utf-8")), abs=0.05)
 
 
+@pytest.mark.always
 def test_tutorial_shows_the_real_final_block(tutorial):
     (shown,) = (code for _, code in blocks(TUTORIAL) if code.startswith("status "))
     output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
@@ -158,6 +161,7 @@ def test_guide_runs(page, tutorial, tmp_path):
 
 
 @pytest.mark.parametrize("code", FRAGMENTS)
+@pytest.mark.always
 def test_config_fragment_is_valid(code):
     example = "khi-fields.yaml" if "transforms.fields" in code else "khi-laptop.yaml"
     config = yaml.safe_load((ROOT / "configs" / example).read_text())

@@ -27,6 +27,7 @@ def python(program, **options):
     )
 
 
+@pytest.mark.medium
 def test_importing_loads_neither_torch_nor_ray():
     names = "billow.run, billow.load_run, billow.load_config, billow.Frame, billow.Model"
     done = python(f"import sys, billow; {names}; print({{'torch', 'ray'}} & set(sys.modules))")
@@ -37,6 +38,7 @@ def test_every_public_name_resolves_and_is_documented():
     assert [name for name in billow.__all__ if not getattr(billow, name).__doc__] == []
 
 
+@pytest.mark.medium
 def test_run_and_resume_work_in_a_thread(tmp_path):
     config, out = config_for(write_series(tmp_path / "s.bp5", range(9))), tmp_path / "run"
     whole = billow.run(config, out=str(tmp_path / "whole"), inline=True)
@@ -78,6 +80,7 @@ def test_a_plug_in_that_one_of_our_packages_hides_is_named(tmp_path, monkeypatch
         billow.run(config_for("s.sst"), "transforms.chain.0={use: 'transforms:Mine'}")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", example_names())
 def test_an_example_is_valid_in_any_folder(name, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -116,15 +116,18 @@ def assert_same_training(finished, from_files):
 # ---------------------------------------------------------------- the generated config
 
 
+@pytest.mark.medium
 def test_the_samples_have_the_values_of_the_files(chain, files):
     assert_expected(chain, read_frames(files, chain))
 
 
+@pytest.mark.medium
 def test_the_order_of_the_sources_does_not_matter(config, files, capsys):
     assert main(["init", "--from", str(files[1]), "--from", str(files[0])]) == 0
     assert capsys.readouterr().out == config
 
 
+@pytest.mark.medium
 def test_the_model_is_that_of_the_example(config):
     example = yaml.safe_load(example_text("khi-3d"))["learners"]["model"]
     model = yaml.safe_load(config)["learners"]["model"]
@@ -133,6 +136,7 @@ def test_the_model_is_that_of_the_example(config):
     assert "Mirror" not in config
 
 
+@pytest.mark.medium
 def test_opposite_detectors_are_used_below_the_cutoff_and_swapped_by_the_mirror(
     sources, files, run_small, monkeypatch
 ):
@@ -152,6 +156,7 @@ def test_opposite_detectors_are_used_below_the_cutoff_and_swapped_by_the_mirror(
     assert finished.summary["status"] == "ended", finished.explain()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("configured", [True, False])
 def test_spectra_do_not_depend_on_the_unit_in_which_they_are_stored(chain, files, configured):
     chain = [replace(chain[2], unit_si=chain[2].unit_si if configured else None)]
@@ -171,6 +176,7 @@ def test_spectra_do_not_depend_on_the_unit_in_which_they_are_stored(chain, files
     np.testing.assert_allclose(later.sample(other).arrays["spectrum"], expected, atol=1e-5)
 
 
+@pytest.mark.medium
 def test_the_comments_and_the_manual_give_the_same_settings(config):
     options = "\n".join(re.findall(r"^#   (--.*)", config, re.M))
     assert f"```text\n{options}\n```" in (kit.ROOT / "docs/particles.md").read_text()
@@ -178,6 +184,7 @@ def test_the_comments_and_the_manual_give_the_same_settings(config):
     assert settings == kit.manual_settings()
 
 
+@pytest.mark.medium
 def test_the_radiating_species_is_chosen_over_more_numerous_ions(sources, config):
     particles, radiation = sources
     ions = replace(particles.species["e_all"], counts=[10**6])
@@ -189,6 +196,7 @@ def test_the_radiating_species_is_chosen_over_more_numerous_ions(sources, config
     assert "--i_radiation.dump 20" in suggest_inversion_config(particles, renamed, "i_all")
 
 
+@pytest.mark.medium
 def test_particles_without_their_previous_momentum_train(sources, run_small):
     particles, radiation = sources
     units = {k: v for k, v in particles.species["e_all"].units.items() if "Prev1" not in k}
@@ -239,6 +247,7 @@ def test_the_run_gives_the_figures_and_predictions(from_files, files, tmp_path):
 # ---------------------------------------------------------------- a running simulation
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("particles", "radiation", "pause_s", "inline"),
     [
@@ -329,6 +338,7 @@ def test_a_stream_that_sends_nothing_is_named(
     assert re.search(cause, caplog.text)
 
 
+@pytest.mark.medium
 def test_a_growing_group_based_file_is_named(train, recorded, tmp_path, caplog):
     paths = tmp_path / "p.sst", tmp_path / "r.bp5"
     with kit.running(recorded, *paths, encoding="group_based", last=840):
@@ -339,6 +349,7 @@ def test_a_growing_group_based_file_is_named(train, recorded, tmp_path, caplog):
 # ---------------------------------------------------------------- restarts
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("radiation", ["r.bp5", slow("r_%T.bp5")])
 def test_a_restart_costs_only_its_first_spectrum(train, recorded, tmp_path, caplog, radiation):
     paths = tmp_path / "p.sst", tmp_path / radiation
@@ -361,6 +372,7 @@ def test_a_restart_costs_only_its_first_spectrum(train, recorded, tmp_path, capl
     assert PARTIAL in caplog.text
 
 
+@pytest.mark.medium
 def test_radiation_of_an_earlier_simulation_is_not_joined(train, from_files, recorded, tmp_path):
     paths = tmp_path / "p.sst", tmp_path / "r.bp5"
     with kit.running(recorded, tmp_path / "earlier.bp5", paths[1], first=880) as earlier:
@@ -369,6 +381,7 @@ def test_radiation_of_an_earlier_simulation_is_not_joined(train, from_files, rec
         assert_same_training(train(*paths), from_files)
 
 
+@pytest.mark.medium
 def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path):
     paths = tmp_path / "unused.bp5", tmp_path / "r.bp5"
     numbers = []
@@ -414,6 +427,7 @@ def member_command(recorded, *paths, **changes):
     return [sys.executable, kit.__file__, json.dumps([str(recorded), paths, 0.0, changes])]
 
 
+@pytest.mark.medium
 def test_finished_simulations_are_members_and_one_is_held_out(train_members, pairs, chain):
     finished = train_members({"ensemble": {"files": pairs}})
     summary = finished.summary
@@ -430,6 +444,7 @@ def test_finished_simulations_are_members_and_one_is_held_out(train_members, pai
     assert_expected(chain, frames)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("particles", "radiation", "inline"),
     [
@@ -451,6 +466,7 @@ def test_members_with_secondary_streams_train_like_their_files(
     assert_same_training(train_members(source, inline=inline), expected)
 
 
+@pytest.mark.medium
 def test_outputs_without_radiation_are_skipped(train_members, recorded, tmp_path, caplog):
     with kit.running(recorded, tmp_path / "unused.bp5", tmp_path / "r.bp5", first=860) as writer:
         assert writer.wait(60) == 0
@@ -460,6 +476,7 @@ def test_outputs_without_radiation_are_skipped(train_members, recorded, tmp_path
     assert "r.bp5 lacks are skipped" in caplog.text
 
 
+@pytest.mark.medium
 def test_a_member_without_its_radiation_fails(train_members, recorded):
     command = member_command(recorded, "p.bp5", "elsewhere.bp5")
     ensemble = {"command": command, "members": 1, "output": "p.bp5", "retries": 0}
@@ -469,6 +486,7 @@ def test_a_member_without_its_radiation_fails(train_members, recorded):
     assert re.search(r"it wrote nothing to .*members/0-1/r\.bp5", summary["reason"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("ensemble", "radiation", "cause"),
     [
@@ -521,6 +539,7 @@ def test_streams_with_other_periods_do_not_block_a_member(monkeypatch, periods):
     assert found == [*range(0, 25, math.lcm(*periods))]
 
 
+@pytest.mark.medium
 def test_finished_members_need_no_simulation_nodes(config, pairs):
     plan = load_plan(yaml.safe_load(config) | {"source": {"ensemble": {"files": pairs}}})
     assert SlurmSettings(nodes=2).writer_nodes(plan.config) == 0

@@ -14,6 +14,7 @@ from workflow.errors import DataError
 KIND = "learners.model.network.kind"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["bn", "running", "lazy", "complex"])
 def test_resuming_is_exact_and_the_export_has_the_reported_loss(kind, tmp_path):
     whole = run_in(tmp_path, f"{KIND}={kind}", text=CONFIG, inline=True)
@@ -36,6 +37,7 @@ def test_resuming_is_exact_and_the_export_has_the_reported_loss(kind, tmp_path):
         model.predict({})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "setting",
     [

@@ -40,6 +40,7 @@ def use_the_run(folder):
     return billow.load_model(folder / "model.safetensors", trust="tests")
 
 
+@pytest.mark.medium
 def test_batches_of_one_sample_are_recent_or_replayed(tmp_path, inline, monkeypatch):
     seen, batch = [], Shard.batch
 
@@ -87,6 +88,7 @@ def test_a_compiled_network_on_ray(tmp_path, ray_session):
     assert summary["weights_digest"] == plain["weights_digest"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "functions", [[NEXT, {"use": f"{HERE}:doubled"}], [{"use": f"{HERE}:swapped"}]]
 )
@@ -99,6 +101,7 @@ def test_functions_as_transforms(tmp_path, functions):
     assert results["model"] < 0.7
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("smaller", ["padding=0", "channels=1"])
 def test_a_loss_compares_a_smaller_output(tmp_path, smaller, inline):
     settings = (f"{NETWORK}.{smaller}", f"learners.model.loss={{use: '{HERE}:cropped_loss'}}")
@@ -109,6 +112,7 @@ def test_a_loss_compares_a_smaller_output(tmp_path, smaller, inline):
     assert losses["total"] == pytest.approx(run.summary["loss_last"], rel=1e-4)
 
 
+@pytest.mark.medium
 def test_an_optimizer_keeps_the_state_of_its_groups(tmp_path, inline):
     optimizer = {"use": f"{HERE}:Adaptive", "lr": 0.1}
     config = wave_config(tmp_path, optimizer=optimizer, count=2, checkpoint_every=20)

@@ -20,6 +20,7 @@ from tests.support.plasma import field, lattice, put
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi2d_32x64.npz"
 
 
+@pytest.mark.medium
 def test_the_same_particles_grow_the_same_vortices_as_in_picongpu():
     data = dict(np.load(DATA))
     config = KelvinHelmholtz(grid=(32, 64), last_step=0, period=1)

@@ -50,6 +50,7 @@ def gauss(slabs):
     return divergence(slabs[0].plasma.step, *parts) - charge_density(slabs)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("slabs", [1, 3])
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", list(LIMIT))
@@ -66,6 +67,7 @@ def test_every_step_conserves_charge_in_every_cell(grid, dtype, shape, slabs):
         assert np.abs(missing).max() < LIMIT[dtype] * OMEGA_DT**3  # n e omega_p
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", list(LIMIT))
 @pytest.mark.parametrize("grid", GRID_CASES)

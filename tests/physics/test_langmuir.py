@@ -54,6 +54,7 @@ def cold(cells, order, omega_dt=0.1):
     return 2 * np.arcsin(0.5 * omega_dt * np.sinc(1 / cells) ** (order + 0.5))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("cells", [8, 16])
@@ -80,6 +81,7 @@ def test_ions_that_swing_too_make_it_faster():
     assert found == pytest.approx(cold(16, 2, omega_dt=0.1 * np.sqrt(1.25)), rel=1e-3)
 
 
+@pytest.mark.medium
 def test_warm_electrons_make_it_faster_as_bohm_and_gross_say():
     cells, per_cell, omega_dt, step = 16, (8, 1), 0.04, 0.5
     places, inside = lattice((cells, 4), *per_cell)

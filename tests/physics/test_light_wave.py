@@ -45,6 +45,7 @@ CASES = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("slabs", [1, 3])
 @pytest.mark.parametrize(("grid", "modes", "direction"), CASES)
 @pytest.mark.parametrize("kind", ["E", "B"])

@@ -67,6 +67,7 @@ def test_gyration_is_exact_up_to_the_known_phase(pusher, grid, axis, speed, alon
         assert now[axis] == pytest.approx(along, abs=2e-12 * n)
 
 
+@pytest.mark.medium
 def test_the_two_pushers_turn_by_different_angles():
     found = []
     for pusher in pic.Pusher:

@@ -37,6 +37,7 @@ def schott_ratios(beta, steps_per_period, late=0.0, theta=1.0, **changes):
     return got / (np.square(2 * np.pi * periods * ORDERS) * exact)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("acceleration", "beta", "theta", "coarse", "fine"),
     [
@@ -70,6 +71,7 @@ def test_momenta_half_a_step_behind_the_position_cost_what_is_known():
     assert np.abs(schott_ratios(0.9, 200, 0.5, theta=0.5) - 1).max() < 1.1e-3
 
 
+@pytest.mark.medium
 def test_the_binned_sum_has_the_same_harmonics():
     direct = schott_ratios(0.6, 50)
     binned = schott_ratios(0.6, 50, method=Method.BINNED, oversampling=8)

@@ -38,6 +38,7 @@ def grown(kv, steps):
     return np.array(amplitude), omega_dt, shear.growth_rate(kv / speed, gamma)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kv", [0.612, 0.9])
 def test_two_beams_amplify_a_wave_at_the_cold_rate(kv):
     amplitude, omega_dt, theory = grown(kv, lambda w: int(22 / w))
@@ -47,6 +48,7 @@ def test_two_beams_amplify_a_wave_at_the_cold_rate(kv):
     assert rate == pytest.approx(theory, rel=0.02)
 
 
+@pytest.mark.medium
 def test_two_beams_are_stable_beyond_the_cutoff():
     amplitude, _, theory = grown(1.2, lambda w: int(22 / w))
     assert theory == 0.0

@@ -46,6 +46,7 @@ def resumed(place):
     return Run(built, folder, inline=True, saved=saved).go(), [*read_journal(folder)]
 
 
+@pytest.mark.medium
 def test_a_whole_block_follows_a_checkpoint_that_has_none_of_it(tmp_path):
     _, events = execute(CALM, tmp_path)
     lengths, curve = (dict(values(events, one)) for one in ("reduce/block", "learner/heldout_loss"))
@@ -56,6 +57,7 @@ def test_a_whole_block_follows_a_checkpoint_that_has_none_of_it(tmp_path):
         assert saved.facts["held_out_loss"] == pytest.approx(curve[step])
 
 
+@pytest.mark.medium
 def test_a_checkpoint_adds_one_pass_on_one_copy_and_spares_its_source(tmp_path, monkeypatch):
     evaluate = TorchLearner.evaluate_windows
     copy = validation.with_weights
@@ -114,6 +116,7 @@ SETTLED = replace(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("blocks_hash", [True, False])
 def test_a_checkpoint_asks_its_source_only_for_a_copy(tmp_path, monkeypatch, calls, blocks_hash):
     monkeypatch.setattr(DataParallelPlanner, "_must_hash", lambda planner: blocks_hash)
@@ -128,6 +131,7 @@ def test_a_checkpoint_asks_its_source_only_for_a_copy(tmp_path, monkeypatch, cal
     assert (facts["diverged"], "self_check" in facts) == (False, True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("change", ["samples", "statistics", "step"])
 def test_the_initial_loss_is_taken_again_if_it_may_have_changed(
     tmp_path, monkeypatch, calls, change
@@ -142,6 +146,7 @@ def test_the_initial_loss_is_taken_again_if_it_may_have_changed(
     assert any("initial" in own for own in calls[3].values())
 
 
+@pytest.mark.medium
 def test_a_divergence_is_noticed_against_a_kept_initial_loss(tmp_path, monkeypatch, calls):
     evaluate = TorchLearner.evaluate
 
@@ -156,6 +161,7 @@ def test_a_divergence_is_noticed_against_a_kept_initial_loss(tmp_path, monkeypat
     assert [facts["diverged"] for facts in verdicts] == [False, True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["dies", "has other weights"])
 def test_a_faulty_share_costs_the_loss_but_not_the_checkpoint(tmp_path, monkeypatch, fault):
     call = SimulatedCluster.call
@@ -183,6 +189,7 @@ def test_a_faulty_share_costs_the_loss_but_not_the_checkpoint(tmp_path, monkeypa
     assert second["held_out_loss"] > 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "faults",
     [

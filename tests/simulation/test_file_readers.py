@@ -39,6 +39,7 @@ def schedule(work, readers, **changes):
     return replace(CALM, work=work, settings=(*SETTINGS, f"transforms.count={readers}"), **changes)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("readers", [2, 6], ids=["assignments", "leases"])
 @pytest.mark.parametrize("seed", range(4))
 def test_killed_and_frozen_readers_change_no_result(tmp_path, work, readers, seed):
@@ -66,6 +67,7 @@ def crash_at(monkeypatch, iteration, times):
     monkeypatch.setattr(TransformActor, "transform", crashing)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("readers", [2, 6])
 def test_the_stream_does_not_end_before_the_last_output_is_read_again(
     tmp_path, monkeypatch, work, readers
@@ -77,6 +79,7 @@ def test_the_stream_does_not_end_before_the_last_output_is_read_again(
     assert [e["value"] for e in events if e["event"] == "stream/state"].count("ended") == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("readers", [2, 6])
 def test_a_box_that_crashes_every_reader_is_given_up(tmp_path, monkeypatch, work, readers):
     crash_at(monkeypatch, 9, times=100)

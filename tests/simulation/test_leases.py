@@ -51,6 +51,7 @@ def leased(monkeypatch):
     return counts
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("assignment", ["SameHostFirst", "RoundRobin", "Broadcast"])
 def test_leases_change_no_result(tmp_path, leased, assignment):
     settings = (*SETTINGS, f"transforms.assignment={assignment}")
@@ -62,6 +63,7 @@ def test_leases_change_no_result(tmp_path, leased, assignment):
         assert summary[key] == inline[key], key
 
 
+@pytest.mark.medium
 def test_an_iteration_that_needs_more_lists_is_assigned_singly(tmp_path, monkeypatch):
     shared = leases.Leases.shared
 
@@ -75,12 +77,14 @@ def test_an_iteration_that_needs_more_lists_is_assigned_singly(tmp_path, monkeyp
     assert summary["weights_digest"] == clean_run(WORK, SAMPLES)["weights_digest"]
 
 
+@pytest.mark.medium
 def test_large_outputs_get_no_lease(tmp_path, monkeypatch, leased):
     monkeypatch.setattr(InFlight, "result_bytes", READERS * leases.LEASE_BYTES)
     run(CALM, tmp_path)
     assert not leased
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(6))
 def test_a_failed_reader_costs_at_most_the_boxes_of_one_output(tmp_path, leased, seed):
     rng = random.Random(seed)
@@ -93,6 +97,7 @@ def test_a_failed_reader_costs_at_most_the_boxes_of_one_output(tmp_path, leased,
     assert leased["iterations"] > OUTPUTS / 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("boxes", "most"), [(1, 4), (5, 5)])  # 4 is `transforms.prefetch`
 def test_a_frozen_reader_loses_no_more_if_some_readers_have_no_box(tmp_path, boxes, most):
     work = (*WORK, f"source.producer.count={boxes}", "replay.batches_per_sample=2")
@@ -102,6 +107,7 @@ def test_a_frozen_reader_loses_no_more_if_some_readers_have_no_box(tmp_path, box
     assert 0 < summary["ledger"]["lost"] <= most
 
 
+@pytest.mark.medium
 def test_readers_join_and_leave_without_a_loss(tmp_path, monkeypatch, leased):
     turn, changes = IngestCoordinator.turn, []
 

@@ -40,6 +40,7 @@ def run(schedule, folder):
     return summary, events
 
 
+@pytest.mark.medium
 def test_twice_the_shards_and_boxes_on_a_node_return_no_more_objects(tmp_path, monkeypatch):
     objects, call = Counter(), SimulatedCluster.call
 
@@ -61,6 +62,7 @@ def test_the_driver_reads_no_manifest_between_checkpoints(tmp_path, monkeypatch)
     assert summary["ledger"]["drawn"] == summary["training_steps"] * 4 * 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("learners", [4, 3])
 def test_one_reference_stands_for_consecutive_micro_batches(tmp_path, monkeypatch, learners):
     sent, call = Counter(), SimulatedCluster.call
@@ -91,6 +93,7 @@ def test_a_table_returns_the_reports_and_has_details_only_where_a_row_lacks_room
 ALL_DIE = tuple(Fault(5, 0.0, f"learner-{i}", None) for i in range(4))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "faults", [(), (Fault(5, 0.0, "shard-2", None),), ALL_DIE], ids=["none", "server", "learners"]
 )
@@ -105,6 +108,7 @@ def test_summaries_give_the_ledger_and_the_weights_of_full_manifests(tmp_path, m
     assert summarised["weights_digest"] == full["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_large_group_journals_the_same_losses_in_columns(tmp_path, monkeypatch):
     faults = (Fault(9, 0.0, "learner-1", None),)
     singly, events = run(schedule(4, faults=faults), tmp_path / "singly")
@@ -149,6 +153,7 @@ def test_a_learner_decodes_only_its_own_micro_batches_and_copies_no_large_one():
     assert [isinstance(own, dict) for own in received._by_shard.values()] == [False, True]
 
 
+@pytest.mark.medium
 def test_learners_normalise_large_batches_to_the_same_weights(tmp_path, monkeypatch):
     plain, _ = run(schedule(4), tmp_path / "plain")
     gathered, gather = [], BatchRecipe.gather

@@ -43,6 +43,7 @@ def block_lengths(events):
     return [event["value"] for event in events if event["event"] == "reduce/block"]
 
 
+@pytest.mark.medium
 def test_the_next_block_arrives_before_the_running_one_ends(tmp_path, monkeypatch):
     queued, train = {}, Worker.train
 
@@ -58,6 +59,7 @@ def test_the_next_block_arrives_before_the_running_one_ends(tmp_path, monkeypatc
     assert validated[:4] == [20, 40, 60, 80]
 
 
+@pytest.mark.medium
 def test_a_validation_behind_its_block_does_not_excuse_a_frozen_learner(tmp_path, monkeypatch):
     frozen, call = [], SimulatedCluster.call
 
@@ -75,12 +77,14 @@ def test_a_validation_behind_its_block_does_not_excuse_a_frozen_learner(tmp_path
     assert killed[0] - frozen[0] < 20  # of virtual time; the two timeouts add up to 10 s
 
 
+@pytest.mark.medium
 def test_insertions_and_draws_share_calls(tmp_path, calls):
     _, events = run(replace(CALM, step_s=0.01), tmp_path)
     inserted = sum(event["event"] == "sample/insert" for event in events)
     assert calls.count(("shard-0", "serve")) < inserted  # although draws lie between insertions
 
 
+@pytest.mark.medium
 def test_the_look_ahead_is_a_share_of_the_real_store(tmp_path, monkeypatch):
     large = replace(CALM, batch_bytes=2**25)
     assert max(block_lengths(run(large, tmp_path / "small")[1])) == 1
@@ -88,6 +92,7 @@ def test_the_look_ahead_is_a_share_of_the_real_store(tmp_path, monkeypatch):
     assert max(block_lengths(run(large, tmp_path / "large")[1])) >= 5
 
 
+@pytest.mark.medium
 def test_learners_share_the_validation_without_changing_its_result(tmp_path, calls):
     work = (*WORK, "source.producer.last=12", "limits.steps_after_end=100", "limits.max_steps=85")
     losses = []

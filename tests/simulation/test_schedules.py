@@ -47,6 +47,7 @@ def test_quiet_faults_under_each_way_to_aggregate(kind):
             break
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("option", LATER_OPTIONS)
 def test_schedules_of_the_later_options(option):
     seeds = (seed for seed in count(LATER_SEEDS) if draw(seed).option == option)
@@ -54,6 +55,7 @@ def test_schedules_of_the_later_options(option):
         check(seed)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("seed", "status"),
     [
@@ -107,6 +109,7 @@ def test_a_frozen_reducer_costs_about_a_second_of_virtual_time(tmp_path):
     assert 1 < np.diff([e["t"] for e in events if e["event"] == "reduce/update"]).max() < 2
 
 
+@pytest.mark.medium
 def test_a_seed_gives_the_same_run_every_time():
     def events(seed):
         with tempfile.TemporaryDirectory() as place:
@@ -117,6 +120,7 @@ def test_a_seed_gives_the_same_run_every_time():
     assert [*map(events, range(5))] == [*map(events, range(5))]
 
 
+@pytest.mark.medium
 def test_it_finds_a_scheduler_that_ignores_steps_still_due(monkeypatch):
     schedules = [draw(seed) for seed in range(BATCH)]
     large = [schedule for schedule in schedules if schedule.batch_bytes > 2**24]

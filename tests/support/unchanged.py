@@ -1,41 +1,56 @@
-"""A pytest plug-in: `--skip-unchanged` skips the groups of `tests/passed.toml` that still hold."""
+"""Ask git what has changed since the commits in `tests/groups.toml`."""
 
 import subprocess
 import tomllib
+from functools import cache
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[2]
-GROUPS = tomllib.loads((ROOT / "tests" / "passed.toml").read_text())
+SETTINGS = tomllib.loads((ROOT / "tests" / "groups.toml").read_text())
+
+
+def git(root, *arguments):
+    """Return the lines that git prints, or None if it fails or is not installed."""
+    try:
+        done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True)
+    except FileNotFoundError:
+        return None
+    return None if done.returncode else done.stdout.splitlines()
+
+
+def is_within(file, paths):
+    return any(file == path or file.startswith(f"{path}/") for path in paths)
+
+
+@cache
+def changed_files(root, commit):
+    """Return the files that differ from a commit, or None if git does not know that commit."""
+    edited = git(root, "diff", "--name-only", "--no-renames", commit, "--")
+    added = git(root, "ls-files", "--others", "--exclude-standard")
+    return None if edited is None or added is None else edited + added
 
 
 def is_unchanged(root, commit, paths):
     """Return whether these paths are as in the commit. Without git or that commit, they are not."""
-
-    def lists_nothing(*arguments):
-        done = subprocess.run(["git", *arguments, "--", *paths], cwd=root, capture_output=True)
-        return done.returncode == 0 and not done.stdout
-
-    try:
-        edited = ("diff", "--name-only", commit)
-        added = ("ls-files", "--others", "--exclude-standard")
-        return lists_nothing(*edited) and lists_nothing(*added)
-    except FileNotFoundError:
-        return False
+    changed = changed_files(root, commit)
+    return changed is not None and not any(is_within(file, paths) for file in changed)
 
 
-def pytest_addoption(parser):
-    parser.addoption("--skip-unchanged", action="store_true", help="see tests/passed.toml")
-
-
-def pytest_collection_modifyitems(config, items):
-    if not config.getoption("--skip-unchanged"):
-        return
-    for name, group in GROUPS.items():
-        if not is_unchanged(ROOT, group["commit"], [group["tests"], *group["covers"]]):
+def why_due(file, root=ROOT, settings=SETTINGS):
+    """Return why all tests of a file have to run, or ""."""
+    passed = settings["passed"]
+    if not is_unchanged(root, passed, [file]):
+        return "changed test files"
+    for name, group in settings["groups"].items():
+        if not is_within(file, group["tests"]):
             continue
-        skip = pytest.mark.skip(reason=f"{name}: unchanged since they passed at {group['commit']}")
-        for item in items:
-            if item.path.is_relative_to(ROOT / group["tests"]) and item.get_closest_marker("slow"):
-                item.add_marker(skip)
+        commits = {passed, group.get("passed", passed)}
+        if not any(is_unchanged(root, commit, group["covers"]) for commit in commits):
+            return f"changed group {name}"
+    return ""
+
+
+def commit_number(root=ROOT):
+    """Return the number of commits up to the current one, or 0 without git."""
+    lines = git(root, "rev-list", "--count", "HEAD")
+    return int(lines[0]) if lines else 0

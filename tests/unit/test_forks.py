@@ -61,6 +61,7 @@ def probe(folder, words, variables=(), **options):
     return json.loads(done.stdout)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"start_new_session": True}, {"process_group": 0}])
 @pytest.mark.parametrize("words", STARTS.values(), ids=STARTS)
 def test_a_fork_inherits_what_an_interpreter_would(use_forks, tmp_path, words, options):

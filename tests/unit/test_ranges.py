@@ -29,6 +29,7 @@ def test_ranges_have_so_many_particles_each_once_and_in_order(data):
     assert len(parts) <= ranges + 1  # one may go round the end
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("count", "wanted", "ranges"), [(50, 20, 4), (23, 7, 3), (11, 10, 10)])
 def test_every_particle_is_read_equally_often(count, wanted, ranges):
     rng, draws = np.random.default_rng(4), 4000

@@ -66,6 +66,7 @@ def test_non_finite_values_are_counted(side, bad):
     assert np.isnan(scans.extremes(values * np.nan)[:2]).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("side", SIDES)
 @pytest.mark.parametrize("dtype", ["f4", "f8", ">f4", "i2"])
 @pytest.mark.parametrize(("si", "result"), [(1, "f4"), (-3.7, "f4"), (1e-45, "f8"), (1e40, "f8")])

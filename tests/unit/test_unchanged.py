@@ -4,7 +4,9 @@ import subprocess
 
 import pytest
 
-from tests.support.unchanged import GROUPS, ROOT, is_unchanged
+from tests.support.unchanged import ROOT, SETTINGS, commit_number, is_unchanged, why_due
+
+GROUPS = SETTINGS["groups"]
 
 
 @pytest.fixture
@@ -34,10 +36,35 @@ def test_any_change_of_a_covered_path_counts(git, tmp_path, file, unchanged, com
     assert is_unchanged(tmp_path, passed, ["solver"]) == unchanged
 
 
+def test_a_file_that_moves_out_of_a_covered_path_counts(git, tmp_path):
+    git("mv", "solver/push.py", "push.py")
+    assert not is_unchanged(tmp_path, "HEAD", ["solver"])
+
+
+@pytest.mark.parametrize(
+    ("changed", "own", "reasons"),
+    [
+        ("solver_notes.txt", {}, ["", ""]),
+        ("solver/push.py", {}, ["changed group physics", ""]),
+        ("solver/push.py", {"passed": "HEAD"}, ["", ""]),
+        ("test_page.py", {}, ["", "changed test files"]),
+    ],
+)
+def test_changes_make_their_tests_due(git, tmp_path, changed, own, reasons):
+    (tmp_path / changed).write_text("new")
+    git("add", ".")
+    git("commit", "--quiet", "--message=second")
+    group = {"tests": ["physics"], "covers": ["solver"], **own}
+    settings = {"passed": "HEAD~", "groups": {"physics": group}}
+    files = ["physics/test_push.py", "test_page.py"]
+    assert [why_due(file, tmp_path, settings) for file in files] == reasons
+    assert commit_number(tmp_path) == 2
+
+
 def test_an_unknown_commit_skips_nothing(git, tmp_path):
     assert not is_unchanged(tmp_path, "0123abcd", ["solver"])
 
 
 @pytest.mark.parametrize("group", GROUPS.values(), ids=GROUPS)
 def test_every_listed_path_exists(group):
-    assert [p for p in (group["tests"], *group["covers"]) if not (ROOT / p).exists()] == []
+    assert [p for p in (*group["tests"], *group["covers"]) if not (ROOT / p).exists()] == []

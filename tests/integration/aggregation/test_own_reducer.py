@@ -54,6 +54,7 @@ class NanAtTheEnd:
         return np.append(values[:-1], np.float32("nan"))
 
 
+@pytest.mark.medium
 def test_the_documented_class_trains_on_several_reducers(run_small, reference_run):
     expected, sharded = reference_run(*SHORT), run_small(*SHORT, USE, COUNT, inline=True)
     assert sharded.summary["weights_digest"] == expected.summary["weights_digest"]
@@ -62,12 +63,14 @@ def test_the_documented_class_trains_on_several_reducers(run_small, reference_ru
         assert ours[key] == pytest.approx(theirs[key], rel=1e-4)
 
 
+@pytest.mark.medium
 def test_chunks_of_voted_gradients_have_their_own_digests(run_small, reference_run):
     voted = ("reducer.redundancy=3", "reducer.use=learners.reducers.voted:VotedReducer")
     sharded = run_small(*SHORT, *voted, COUNT, inline=True)
     assert sharded.summary["weights_digest"] == reference_run(*SHORT).summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_gradient_that_one_chunk_rejects_is_left_out_of_all(run_small):
     attack = f"learners.attacks={{1: {{use: '{__name__}:NanAtTheEnd'}}}}"
     common = (*SHORT, USE, "reducer.rule=trimmed_mean", attack)
@@ -78,6 +81,7 @@ def test_a_gradient_that_one_chunk_rejects_is_left_out_of_all(run_small):
     assert not sharded.summary["updates_skipped"]
 
 
+@pytest.mark.medium
 def test_each_reducer_resumes_with_the_state_of_its_chunk(run_small, tmp_path):
     whole = run_small(*SHORT, MOMENTUM, inline=True, name="whole")
     sharded = run_small(

@@ -15,6 +15,7 @@ def liars(*which):
     return f"reducer.attacks={{{', '.join(f'{i}: {FLIP}' for i in which)}}}"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("votes", [(), ("replay.parts=2", "reducer.redundancy=3")])
 def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
     common = ("learners.count=4", SHORT, *votes)
@@ -26,6 +27,7 @@ def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
     assert [e["step"] for e in lied_to.events("reducer/excluded")] == [0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("more", "left_out"),
     [
@@ -52,6 +54,7 @@ def test_a_liar_among_sharded_replicas_is_left_out(run_small, reference_run, mor
     assert {e["step"] for e in lied_to.events("reducer/excluded")} == {0}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "plans"),
     [
@@ -96,6 +99,7 @@ def test_one_lies_one_is_killed_and_no_bit_changes(run_small, reference_run):
     assert [e["node"] for e in struck.events("reducer/lost")] == ["reducer-2"]
 
 
+@pytest.mark.medium
 def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small, reference_run):
     common = ("learners.count=4", "replay.parts=2", "reducer.redundancy=3", SHORT)
     clean = reference_run(*common)

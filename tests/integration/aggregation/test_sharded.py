@@ -8,6 +8,7 @@ SHORT = "source.producer.last_step=30"
 MESH = "{use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("averaging", "plan"),
     [("Direct", "direct"), ("Ring", "ring"), ("Grid", "grid"), (MESH, "ring")],
@@ -25,6 +26,7 @@ def test_however_they_add_up_the_weights_are_those_of_one_reducer(
     assert {e["plan"] for e in four.events("reduce/update")} == {plan}
 
 
+@pytest.mark.medium
 def test_a_rule_for_each_value_by_itself_is_shared_out_too(run_small):
     liar = "learners.attacks={3: {use: 'learners.attacks:SignFlip', scale: 50}}"
     five = ("learners.count=5", "replay.parts=2", "reducer.rule=median", liar, SHORT)
@@ -38,6 +40,7 @@ def test_a_rule_for_each_value_by_itself_is_shared_out_too(run_small):
     assert three.summary["updates_skipped"] == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", ["krum", "multi_krum", "geometric_median", "centred_clipping"])
 def test_a_rule_by_distance_is_shared_out_too(run_small, rule):
     liar = "learners.attacks={3: {use: 'learners.attacks:SignFlip', scale: 1e6}}"
@@ -48,6 +51,7 @@ def test_a_rule_by_distance_is_shared_out_too(run_small, rule):
     assert three.summary["loss_last"] == pytest.approx(one.summary["loss_last"], rel=1e-4)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", ["mean", "trimmed_mean", "krum"])
 def test_one_offer_of_another_size_is_set_aside_whoever_gets_it(run_small, rule):
     common = ("learners.count=4", f"reducer.rule={rule}", "limits.max_steps=5")
@@ -58,6 +62,7 @@ def test_one_offer_of_another_size_is_set_aside_whoever_gets_it(run_small, rule)
     assert set(two.summary["suspects"]) == {"learner-2"}
 
 
+@pytest.mark.medium
 def test_they_check_what_was_voted_for(run_small, reference_run):
     votes = ("learners.count=3", "replay.parts=3", "reducer.redundancy=3", SHORT)
     lie = "attack: {use: 'learners.attacks:SignFlip'}"

@@ -90,6 +90,7 @@ def test_a_run_folder_with_files_in_it_is_never_written_over(capsys, tmp_path):
     assert [p.name for p in tmp_path.iterdir()] == ["precious.txt"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("config", sorted((ROOT / "configs").glob("*.yaml")), ids=lambda p: p.stem)
 def test_every_config_of_the_project_checks(capsys, config):
     assert main(["check", str(config)]) == 0
@@ -131,6 +132,7 @@ def test_an_unknown_benchmark_names_those_there_are(capsys):
     assert "workflow" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_an_inline_run_ends_with_exit_code_0_and_can_be_watched(capsys, tmp_path):
     out = tmp_path / "run"
     arguments = ["limits.max_steps=20", "--inline", "--plain", "--out", str(out)]
@@ -144,6 +146,7 @@ def test_an_inline_run_ends_with_exit_code_0_and_can_be_watched(capsys, tmp_path
     assert "20" in watched
 
 
+@pytest.mark.medium
 def test_an_interrupted_run_checkpoints_and_exits_with_130(tmp_path):
     out = tmp_path / "run"
     command = [sys.executable, "-m", "workflow.cli", "run", RECORDING, "--plain", "--inline"]

@@ -77,6 +77,7 @@ def commands(block):
     return {purpose: shlex.split(words) for purpose, words in found}
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*from the network")
 @pytest.mark.no_forks  # PyTorch must get the stream of the live table for its log
 def test_warnings_stay_on_a_terminal_and_ctrl_c_is_answered_while_the_run_is_busy():
@@ -130,6 +131,7 @@ def test_an_export_named_pt_names_its_format_and_loads(caplog):
     assert billow.load_model("model.pt", trust="newcomer").network[0].in_channels == 1
 
 
+@pytest.mark.medium
 def test_a_run_whose_data_ends_at_its_step_limit_can_train_on(capsys):
     steps = billow.run("my.yaml", out="whole", inline=True).summary["training_steps"]
     assert main([*RUN, "--inline", f"limits.max_steps={steps}"]) == 0
@@ -137,6 +139,7 @@ def test_a_run_whose_data_ends_at_its_step_limit_can_train_on(capsys):
     assert billow.load_run(FOLDER).summary["training_steps"] == 2 * steps
 
 
+@pytest.mark.medium
 def test_the_commands_of_a_finished_run_work_and_a_plain_resume_simulates_nothing(capsys):
     assert main([*RUN, "--inline"]) == 0
     block = final_block(capsys.readouterr().out)
@@ -173,6 +176,7 @@ def test_a_failed_network_shows_its_line_and_shapes_but_no_traceback(capsys, cap
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("mistake", "advice"),
     [
@@ -227,6 +231,7 @@ def test_a_mistake_in_the_command_names_the_right_form(line, advice, capsys):
     assert advice in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_examples_can_be_pasted_without_a_checkout():
     parsers = _parser()._subparsers._group_actions[0].choices.values()
     text = "\n".join([*(p.epilog for p in parsers), *map(example_text, example_names())])

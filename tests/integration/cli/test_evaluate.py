@@ -102,6 +102,7 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     assert model.predict({"particles": clouds})["ahead"].shape == (len(clouds), 8)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("tiles", "expected"), [({}, "??"), ({"y": 8}, "+11--22+"), ({"y": 6}, "+1--2+")]
 )
@@ -115,6 +116,7 @@ def test_regions_are_found_in_what_picongpu_wrote(tiles, expected):
     assert "".join(SHORT[found[sample.key]] for sample in samples) == 26 * expected
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

@@ -49,6 +49,7 @@ class DropBelow:
         return billow.Dropped(key=frame.key, by="DropBelow", reason="too early")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("below", "expected"), [(2, 0), (9, 3)])
 def test_drop_reasons_are_shown_and_dropping_all_fails(command, series, caplog, below, expected):
     chain = config_for(series)["transforms"]["chain"]
@@ -66,6 +67,7 @@ def test_a_replay_shard_that_never_fills_fails_the_run(command):
     assert "Each of the 12 replay shards needs 1 samples to start, and one has 0" in screen
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("full", "cause"),
     [
@@ -101,6 +103,7 @@ class Diverging(TorchLearner):
         return {**result, "digest": self.load_state(state)}
 
 
+@pytest.mark.medium
 def test_a_diverged_learner_is_healed_without_changing_the_result(command, tmp_path):
     assert command("learners.count=3", out="clean")[0] == 0
     code, screen = command("learners.count=3", f"learners.use={__name__}:Diverging")
@@ -111,6 +114,7 @@ def test_a_diverged_learner_is_healed_without_changing_the_result(command, tmp_p
     assert (healed["weights_agree"], healed["learners_alive"]) == (True, 3)
 
 
+@pytest.mark.medium
 def test_divergence_without_a_majority_stops_the_run(command, tmp_path):
     code, screen = command(f"learners.use={__name__}:Diverging")
     assert code == 3
@@ -125,6 +129,7 @@ class Compiling(Recording):
         yield from super().iterations(seed, hosting=hosting)
 
 
+@pytest.mark.medium
 def test_an_inline_producer_may_compile_for_longer_than_the_open_timeout(command, series):
     producer = {"use": f"{__name__}:Compiling", "path": str(series)}
     source = {"producer": producer, "stream": {"open_deadline_s": 1}}

@@ -56,6 +56,7 @@ def test_the_example_of_the_docs_runs_without_ray_adios2_and_run_folder(trained)
     assert np.isfinite([float(n) for n in numbers.strip(" []\n").split()]).sum() == 4
 
 
+@pytest.mark.medium
 def test_it_has_the_weights_the_normalisation_and_the_loss_of_the_run(trained):
     finished, file = trained
     surrogate = load(file)
@@ -69,6 +70,7 @@ def test_it_has_the_weights_the_normalisation_and_the_loss_of_the_run(trained):
     assert predicted.shape == surrogate.examples["spectrum"].shape == (4, 16)
 
 
+@pytest.mark.medium
 def test_what_does_not_fit_is_refused_by_name(trained, tmp_path, capsys):
     _, file = trained
     surrogate = load(file)
@@ -84,6 +86,7 @@ def test_what_does_not_fit_is_refused_by_name(trained, tmp_path, capsys):
         load(other)
 
 
+@pytest.mark.medium
 def test_others_may_read_what_is_exported_as_any_file_of_the_user(trained, tmp_path):
     finished, _ = trained
     old = os.umask(0o027)
@@ -97,6 +100,7 @@ def test_others_may_read_what_is_exported_as_any_file_of_the_user(trained, tmp_p
     assert weights.stat().st_mode & 0o777 == 0o666 & ~old
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("about", "says"),
     [
@@ -115,6 +119,7 @@ def test_a_damaged_header_is_told(trained, tmp_path, about, says):
         load(torn)
 
 
+@pytest.mark.medium
 def test_a_file_has_only_plug_ins_built_that_its_user_trusts(trained, tmp_path):
     _, file = trained
     header = {"about": '{"model": {"use": "antigravity:fly"}, "normaliser": null}'}
@@ -156,6 +161,7 @@ def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
     )
 
 
+@pytest.mark.medium
 def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path, capsys):
     finished, _ = trained
     assert main(["export", str(finished.folder), "--out", str(tmp_path / "m")]) == 0

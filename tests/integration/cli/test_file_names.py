@@ -63,6 +63,7 @@ def clouds(paths, run):
     return np.stack([sample.arrays["particles"] for sample in samples])
 
 
+@pytest.mark.medium
 def test_scores_do_not_depend_on_the_file_name(run, data, tmp_path):
     tables = []
     for index, path in enumerate([data, copy(data, tmp_path / "renamed.bp5")]):

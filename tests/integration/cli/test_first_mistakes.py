@@ -39,6 +39,7 @@ def test_a_mesh_that_does_not_fit_the_network():
         GraphNetwork(2, dimensions=2)(*mesh)
 
 
+@pytest.mark.medium
 def test_the_printed_command_reaches_max_steps(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with billow.Writer("u.bp5") as writer:

@@ -36,6 +36,7 @@ def test_inspect_names_the_code_and_its_meshes(command, picongpu):
     assert "cartesian; axes y, x" in text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("records", "iterations", "transform"),
     [(RECORDS, 8, "PhaseSpace"), (RECORDS, 2, "PhaseSpace"), (("momentum",), 8, "Columns")],
@@ -63,6 +64,7 @@ def test_unusable_sources_are_refused_with_the_cause(command, tmp_path):
         assert (code, cause in text) == (2, True), text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("assignment", ["SameHostFirst", "RoundRobin"])
 def test_the_weights_do_not_depend_on_the_number_of_transforms(run_light, assignment):
     common = (

@@ -43,6 +43,7 @@ def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(
         assert "the weights match the journal" in said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "how",
     [
@@ -67,12 +68,14 @@ def test_a_step_after_a_learner_was_lost_in_between_comes_out_the_same(run_small
         assert main(["replay-step", str(run.folder), str(step)]) == 0, capsys.readouterr().out
 
 
+@pytest.mark.medium
 def test_a_step_with_a_liar_that_remembers_comes_out_the_same(run_small):
     old = "learners.attacks={1: {use: 'learners.attacks:OldGradient', age: 5}}"
     run = run_small(SHORT, "learners.count=3", "learners.checkpoint_every=8", old, inline=True)
     assert main(["replay-step", str(run.folder), "10"]) == 0
 
 
+@pytest.mark.medium
 def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
     """Which part that was stands in the journal: here its makers are honest the second time."""
     run = run_small(
@@ -95,6 +98,7 @@ def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
     assert main(["replay-step", str(run.folder), "1"]) == 0
 
 
+@pytest.mark.medium
 def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal_is_not_believed(
     run_small, capsys
 ):
@@ -120,6 +124,7 @@ def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal
     assert "step 5: the micro-batch assignment does not match the seed" in capsys.readouterr().out
 
 
+@pytest.mark.medium
 def test_a_run_from_before_the_fused_optimizer_is_replayed(run_small):
     run = run_small("limits.max_steps=5", "learners.optimizer.fused=false", inline=True)
     config = run.folder / "config.yaml"
@@ -128,6 +133,7 @@ def test_a_run_from_before_the_fused_optimizer_is_replayed(run_small):
     assert main(["replay-step", str(run.folder), "4"]) == 0
 
 
+@pytest.mark.medium
 def test_a_step_within_a_block_gets_its_own_digest(run_small, reference_run, capsys):
     run = run_small("limits.max_steps=12", inline=True)
     step = next(block["step"] for block in run.events("reduce/block") if block["value"] > 1)

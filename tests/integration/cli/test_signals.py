@@ -39,6 +39,7 @@ def assert_checkpointed(folder, number):
     assert summary["restarts"] == summary["frames_lost"] == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("number", STOPS, ids=lambda number: number.name)
 def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, number):
     backward = TorchLearner.backward
@@ -56,6 +57,7 @@ def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, num
     assert_checkpointed(tmp_path, number)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "number",
     [
@@ -110,6 +112,7 @@ def test_while_connecting_to_a_cluster_that_does_not_answer(config, tmp_path):
             assert run.wait() == 130, run.output()
 
 
+@pytest.mark.medium
 def test_a_dead_page_server_is_reported_while_waiting_for_a_stream(config, tmp_path):
     absent = f"source.contact={tmp_path}/absent.sst"
     with started(

@@ -26,6 +26,7 @@ def mine(tmp_path, monkeypatch):
     return contact
 
 
+@pytest.mark.medium
 def test_a_first_try_on_a_live_stream_in_one_thread(mine, capsys):
     """Its two transforms would wait for each other: one reads."""
     assert main(["check", "mine.yaml"]) == 0
@@ -54,6 +55,7 @@ def test_a_recording_with_too_few_iterations_is_refused_before_the_start(mine, c
     assert "would take no training step" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_files_take_the_same_config(mine):
     contact = f"source.contact={RECORDING}"
     assert main(["run", "mine.yaml", contact, "--inline", "--plain", "--out", "r"]) == 0

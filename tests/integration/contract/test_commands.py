@@ -93,6 +93,7 @@ def other_names():
     return on_climate(lambda data: shuffled(data).rename(lat="y", lon="x"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "case",
     [
@@ -134,6 +135,7 @@ def in_celsius(data):
     return data
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -162,6 +164,7 @@ def test_all_commands_refuse_other_data_in_the_same_words(change, words, capsys)
         assert words in str(refusal.value)
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:The data type")
 @pytest.mark.parametrize(("file", "format"), [("on.zarr", None), ("on.nc", "NETCDF3_64BIT")])
 def test_labels_are_read_from_each_format(file, format, monkeypatch):
@@ -174,6 +177,7 @@ def test_labels_are_read_from_each_format(file, format, monkeypatch):
     assert SEEN["test"] == SEEN["run"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("coordinates", [CLIMATE["coordinates"], {"y": "lat"}])
 def test_each_file_of_a_series_is_reordered_or_dropped_also_in_tiles(coordinates):
     Path("parts").mkdir()

@@ -90,6 +90,7 @@ def warnings_of_each_use(caplog):
     return logged
 
 
+@pytest.mark.medium
 def test_a_changed_network_is_named_once_wherever_the_model_is_loaded(edit, caplog):
     train()
     exported("run")
@@ -102,6 +103,7 @@ def test_a_changed_network_is_named_once_wherever_the_model_is_loaded(edit, capl
     assert (list_checkpoints(Path("run"))[0] / FACTS).stat().st_size < 20_000
 
 
+@pytest.mark.medium
 def test_other_changes_and_seeded_constants_cause_no_warning(edit, caplog):
     train("learners.ema=0.5")
     exported("run")
@@ -109,6 +111,7 @@ def test_other_changes_and_seeded_constants_cause_no_warning(edit, caplog):
     assert not any(warnings_of_each_use(caplog).values())
 
 
+@pytest.mark.medium
 def test_a_changed_transform_is_named(edit, caplog):
     train()
     exported("run")
@@ -126,6 +129,7 @@ def test_constants_that_no_seed_fixes_are_noticed(edit, caplog):
     assert "constants that no seed fixes" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("source", ["run", "run.safetensors"])
 def test_init_from_keeps_the_predictions_until_the_weights_move(edit, source):
     train()
@@ -140,6 +144,7 @@ def test_init_from_keeps_the_predictions_until_the_weights_move(edit, source):
     assert np.abs(exported("new").predict(state)["target"] - before).max() > 0.1
 
 
+@pytest.mark.medium
 def test_init_from_refuses_swapped_channels_and_warns_of_others():
     write("a.bp5", ({"p": 9 * o["u"], "v": o["u"], "w": -o["u"]} for o in waves(1)))
     network = {"use": "torch.nn:Conv2d", "in_channels": 2, "out_channels": 2, "kernel_size": 1}
@@ -158,6 +163,7 @@ def test_init_from_refuses_swapped_channels_and_warns_of_others():
     assert "(p, w), but" in tuned("pw", init_from="pv0")
 
 
+@pytest.mark.medium
 def test_init_from_warns_of_another_time_step_or_normaliser():
     source = {"contact": write("a.bp5", waves(1, outputs=12))}
     run(config(source))
@@ -171,6 +177,7 @@ def unseeded(seed, ignores_seed):
     return waves(None if ignores_seed else seed, outputs=30)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ignores_seed", [False, True])
 def test_a_resume_notices_a_generator_that_does_not_repeat(ignores_seed):
     source = {"producer": {"use": unseeded, "ignores_seed": ignores_seed}}

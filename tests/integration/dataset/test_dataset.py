@@ -86,6 +86,7 @@ def assert_physical(batches):
         np.testing.assert_allclose(batch.denormalise("target"), written, atol=1e-3)
 
 
+@pytest.mark.medium
 def test_batches_are_the_written_fields_normalised(whole):
     data, batches = whole
     assert isinstance(data, IterableDataset)
@@ -99,6 +100,7 @@ def test_batches_are_the_written_fields_normalised(whole):
         batches[0].denormalise("target", last[0])
 
 
+@pytest.mark.medium
 def test_ledger_counts_the_rows_and_held_out_data_stays_apart(whole):
     data, batches = whole
     trained = {key.iteration for batch in batches for key in batch.sample_keys}
@@ -111,6 +113,7 @@ def test_ledger_counts_the_rows_and_held_out_data_stays_apart(whole):
     assert billow.load_run(data.folder).tally.steps == len(batches) == 3 * 24
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("start", ["fork", pytest.param("spawn", marks=pytest.mark.slow)])
 def test_workers_yield_the_same_sequence_once(files, whole, start):
     Path("own.yaml").write_text(yaml.safe_dump(files))
@@ -124,6 +127,7 @@ def test_workers_yield_the_same_sequence_once(files, whole, start):
         assert torch.equal(batch["target"], expected["target"])
 
 
+@pytest.mark.medium
 def test_a_new_loop_continues_and_closing_settles_the_ledger(files, whole):
     with billow.dataset(files) as data:
         batches = [*islice(data, 3), *islice(DataLoader(data, batch_size=None), 4)]
@@ -135,6 +139,7 @@ def test_a_new_loop_continues_and_closing_settles_the_ledger(files, whole):
         iter(data)
 
 
+@pytest.mark.medium
 def test_a_function_names_its_outputs(files, tmp_path, monkeypatch):
     Path("own_stage.py").write_text("def minus(arrays):\n    return {'v': -arrays['u']}\n")
     monkeypatch.syspath_prepend(tmp_path)
@@ -246,6 +251,7 @@ def test_the_example_beats_persistence():
     assert error < 0.05 * persistence
 
 
+@pytest.mark.medium
 def test_habits_from_other_datasets_are_explained(whole):
     _, batches = whole
     with pytest.raises(billow.DataError, match=r"use batch\['target'\]"):

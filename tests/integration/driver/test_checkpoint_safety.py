@@ -44,6 +44,7 @@ def names(folder):
     return sorted(path.name for path in (folder / "checkpoints").iterdir())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("owner", "method", "error", "call"),
     [
@@ -70,6 +71,7 @@ def test_half_changed_state_costs_neither_the_weights_nor_an_exact_resume(
     assert names(failed.folder) == ["step-000008"]
 
 
+@pytest.mark.medium
 def test_a_comparison_that_is_due_on_resume_uses_the_loaded_weights(run_light):
     folder = run_light(*SHORT, inline=True).folder
     before = digest(folder)
@@ -91,6 +93,7 @@ def test_a_comparison_that_is_due_on_resume_is_dropped_if_loading_fails(run_ligh
     assert digest(folder) == before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [RuntimeError, DataError])
 def test_an_error_in_a_comparison_costs_neither_checkpoint_nor_summary(
     run_light, monkeypatch, error
@@ -116,6 +119,7 @@ def test_a_stop_before_the_first_step_keeps_later_checkpoints(run_light):
     assert names(folder) == ["step-000004", "undone-step-000008"]
 
 
+@pytest.mark.medium
 def test_a_resume_on_a_full_disk_keeps_the_config(run_light, monkeypatch):
     def full(path, text):
         path.write_bytes(b"")

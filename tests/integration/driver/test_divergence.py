@@ -47,6 +47,7 @@ def test_the_criterion(first, last, expected):
     assert has_diverged(first, last) is expected
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("factor", [1.2, 1e4], ids=["large", "non-finite"])
 @pytest.mark.parametrize("where", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
 def test_the_last_good_checkpoint_is_kept_and_named(tmp_path, capsys, request, factor, where):
@@ -67,6 +68,7 @@ def test_the_last_good_checkpoint_is_kept_and_named(tmp_path, capsys, request, f
     assert kept(folder) == [f"step-{again['training_steps']:06d}"]
 
 
+@pytest.mark.medium
 def test_there_may_be_no_good_checkpoint(tmp_path):
     summary = billow.run(exploding(tmp_path, 0, 1.2), out=tmp_path / "run", inline=True).summary
     assert summary["divergence"]["last_good_checkpoint"] is None

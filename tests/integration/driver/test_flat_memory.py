@@ -51,6 +51,7 @@ def snapshots_by_count(monkeypatch):
     monkeypatch.setattr("workflow.training.replay.replay_shards.SPACING_S", 0.0)
 
 
+@pytest.mark.medium
 def test_a_shard_receives_its_references_again_before_ray_has_many_records(train, monkeypatch):
     """Ray keeps a record for each return of a reference, until it is an argument again."""
     records, most, state = Counter(), [0], Shard.state
@@ -72,6 +73,7 @@ def test_a_shard_receives_its_references_again_before_ray_has_many_records(train
     assert 0 < max(most) <= OFTEN
 
 
+@pytest.mark.medium
 def test_the_objects_of_a_frame_are_freed(train):
     due, counts = [OUTPUTS // 3, OUTPUTS - 10], []
 

@@ -19,6 +19,7 @@ def trained_rows(finished):
     ]
 
 
+@pytest.mark.medium
 def test_inline_and_ray_end_with_the_same_weights(run_small):
     inline = run_small(inline=True, name="inline")
     on_ray = run_small(inline=False, name="ray")

@@ -37,6 +37,7 @@ def killed(tmp_path_factory):
     return folder
 
 
+@pytest.mark.medium
 def test_a_killed_run_is_loaded_whole(killed):
     run = workflow.load_run(killed)
     events = [event for event in read_journal(killed) if event["event"] == "learner/loss"]
@@ -46,6 +47,7 @@ def test_a_killed_run_is_loaded_whole(killed):
     assert run.config["name"] == "small"
 
 
+@pytest.mark.medium
 def test_the_example_notebook_runs(killed, tmp_path, monkeypatch):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     pyplot.switch_backend("agg")
@@ -71,6 +73,7 @@ def execute(source, names):
     return repr(eval(compile(ast.Expression(last.value), "cell", "eval"), names))
 
 
+@pytest.mark.medium
 def test_a_report_of_a_killed_run_stands_alone(killed, tmp_path, capsys):
     page, columns = tmp_path / "run.html", tmp_path / "columns"
     assert main(["report", str(killed), "--out", str(page), "--csv", str(columns)]) == 0
@@ -90,6 +93,7 @@ def test_a_report_of_a_killed_run_stands_alone(killed, tmp_path, capsys):
     assert {row["learner"] for row in rows} == {"learner-0", "learner-1"}
 
 
+@pytest.mark.medium
 def test_what_prometheus_gets_of_a_killed_run(killed, capsys):
     assert main(["metrics", str(killed)]) == 0
     families = text_string_to_metric_families(capsys.readouterr().out)
@@ -101,6 +105,7 @@ def test_what_prometheus_gets_of_a_killed_run(killed, capsys):
     assert all(sample.labels["run"] == "small" for sample in samples.values())
 
 
+@pytest.mark.medium
 def test_a_report_that_cannot_be_written_is_a_plain_error(killed, tmp_path, capsys):
     assert main(["report", str(killed), "--out", str(tmp_path / "missing" / "run.html")]) == 2
     assert "--out" in capsys.readouterr().err

@@ -12,6 +12,7 @@ from workflow.state.checkpoint import list_checkpoints, read_checkpoint, read_re
 SETTINGS = ("replay.micro_batches=4", "learners.count=2")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("inline", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_run_on_two_nodes_resumes_exactly_on_one(wave_config, tmp_path, request, inline):
     if not inline:

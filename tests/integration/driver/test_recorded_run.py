@@ -63,6 +63,7 @@ def test_a_killed_recorder_is_told_and_the_run_ends_as_if_there_had_been_none(
     assert done.summary["weights_digest"] == reference_run(light=True).summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_run_in_one_thread_records_the_same_and_stops_where_it_stops(run_small):
     done = run_small("source.record=true", "limits.max_steps=9", inline=True)
     assert done.summary["status"] == "stopped"
@@ -75,6 +76,7 @@ def test_a_run_in_one_thread_records_the_same_and_stops_where_it_stops(run_small
     assert again.summary["weights_digest"] == done.summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_recorder_that_stands_still_is_taken_down_and_before_the_stream_begins_replaced(tmp_path):
     built = plan(small_config(tmp_path, "source.record=true"))
     describe_run(tmp_path, built, inline=False, command=["test"])

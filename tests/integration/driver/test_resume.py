@@ -48,6 +48,7 @@ def config(whole, tmp_path):
     return path
 
 
+@pytest.mark.medium
 def test_an_epoch_that_is_undone_is_not_counted(whole, tmp_path):
     """The checkpoint is of the first; the simulation was started again, and its run then killed."""
     journal = shutil.copytree(whole.folder, tmp_path / "run") / "journal"
@@ -78,6 +79,7 @@ def assert_same(whole, summary, folder):
     assert seen == [*range(10, 70, 2)]
 
 
+@pytest.mark.medium
 @pytest.mark.timeout(600)  # three runs, one with a Ray of its own
 @pytest.mark.parametrize("host", ["--inline", pytest.param("--ray", marks=pytest.mark.slow)])
 def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
@@ -103,12 +105,14 @@ def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
     assert_same(whole, summary, folder)
 
 
+@pytest.mark.medium
 def test_an_inline_run_takes_every_checkpoint_on_a_slow_disk(run_light, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda file: time.sleep(0.02))
     done = run_light("limits.max_steps=8", "learners.checkpoint_every=2", inline=True)
     assert sorted({event["step"] for event in done.events("checkpoint/written")}) == [2, 4, 6, 8]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [RuntimeError, DataError])
 @pytest.mark.parametrize("actor", [TorchLearner, Shard])
 def test_a_resume_that_cannot_load_leaves_its_checkpoint(run_small, monkeypatch, actor, error):
@@ -127,6 +131,7 @@ def test_a_resume_that_cannot_load_leaves_its_checkpoint(run_small, monkeypatch,
     assert contents() == before
 
 
+@pytest.mark.medium
 def test_a_producer_of_the_run_computes_again_and_what_was_learnt_from_is_passed_over(
     whole, tmp_path, small_yaml
 ):
@@ -160,6 +165,7 @@ def test_votes_go_on_with_what_they_knew_of_liars_and_sums_with_what_was_left_ou
     assert len([e for e in told if e["event"] == "vote/excluded"]) == len(excluded)
 
 
+@pytest.mark.medium
 def test_compression_may_begin_in_a_resumed_run_and_not_end(tmp_path, capsys):
     less = "reducer.compression={use: 'learners.reducers.compression:HardThreshold', density: 0.1}"
     folder = run_in(tmp_path, "limits.max_steps=12", inline=True).folder
@@ -171,6 +177,7 @@ def test_compression_may_begin_in_a_resumed_run_and_not_end(tmp_path, capsys):
     assert "reducer.count" not in told
 
 
+@pytest.mark.medium
 def test_a_stage_that_remembers_iterations_and_replay_that_remembers_losses_go_on(tmp_path):
     """With samples that lie on disk, too."""
     config = yaml.safe_load(SMALL)
@@ -220,6 +227,7 @@ def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
     assert second["frames_produced"] == newest - 10 + 2  # every box from the first one on
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("override", "says"),
     [
@@ -248,6 +256,7 @@ def test_a_folder_without_a_checkpoint_is_refused(capsys, tmp_path):
     assert "has no usable checkpoint" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_a_run_that_runs_is_refused(whole, capsys, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(whole.folder, folder)

@@ -31,6 +31,7 @@ def before_step(monkeypatch, step, action):
     monkeypatch.setattr(TorchLearner, "_backward", acting)
 
 
+@pytest.mark.medium
 def test_the_end_of_a_run_waits_for_its_folder(wave_config, undisturbed, tmp_path, monkeypatch):
     folder, away = tmp_path / "run", tmp_path / "away"
     asked = []
@@ -69,6 +70,7 @@ def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
     )
 
 
+@pytest.mark.medium
 def test_a_second_ctrl_c_saves_the_weights_and_the_run_resumes(
     wave_config, undisturbed, tmp_path, monkeypatch
 ):
@@ -93,6 +95,7 @@ def waves():
         yield {"u": np.sin(np.arange(32) / 5 + step / 10)}
 
 
+@pytest.mark.medium
 def test_ctrl_c_interrupts_an_inline_solver_and_the_run_resumes(wave_config, tmp_path, monkeypatch):
     config = wave_config | {"source": {"producer": {"use": f"{__name__}:waves"}}, "limits": {}}
     whole = billow.run(config, out=tmp_path / "whole", inline=True).summary

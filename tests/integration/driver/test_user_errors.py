@@ -65,6 +65,7 @@ MEAN = "{use: 'learners.reducers:mean'}"
 ON_RAY = ("model", "data error", "transform")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("case", "settings", "inline"),
     [
@@ -97,6 +98,7 @@ def test_the_run_stops_with_a_checkpoint_and_resumes_once_the_error_is_fixed(
         assert resumed[key] == whole[key]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "settings", [(), VOTES, ("learners.count=3", "reducer.rule=median"), ("reducer.count=2",)]
 )

@@ -110,6 +110,7 @@ def contents(folder):
 # ---------------------------------------------------------------- endings
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [QuorumError, ClusterLost, StreamError, MemoryError])
 def test_any_error_leaves_a_complete_checkpoint(train, whole, error):
     done = train(on_turn=at_step(6, raising(error("injected"))))
@@ -119,6 +120,7 @@ def test_any_error_leaves_a_complete_checkpoint(train, whole, error):
     assert_resumes_exactly(done.folder, whole)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("victim", ["learner", "shard"])
 def test_a_death_beyond_the_restart_limit_keeps_the_weights(train, whole, victim):
     def kill(run):
@@ -130,6 +132,7 @@ def test_a_death_beyond_the_restart_limit_keeps_the_weights(train, whole, victim
     assert_resumes_exactly(done.folder, whole)
 
 
+@pytest.mark.medium
 def test_the_shards_of_the_optimizer_outlive_all_learners(train):
     def kill(run):
         for member in run.learners.able():
@@ -153,6 +156,7 @@ def test_the_driver_saves_what_it_holds_after_the_last_learner_died(train, monke
     assert names(done.folder) == ["step-000004"]
 
 
+@pytest.mark.medium
 def test_a_full_object_store_costs_neither_weights_nor_summary(train, whole, monkeypatch):
     def fill(run):
         run.checkpointer.wait()
@@ -173,6 +177,7 @@ def test_half_changed_weights_are_not_saved(train, monkeypatch):
     assert names(done.folder) == ["step-000004"]
 
 
+@pytest.mark.medium
 def test_the_weights_are_on_disk_before_replay_is_asked(train, monkeypatch):
     seen, state = [], Shard.state
 
@@ -186,6 +191,7 @@ def test_the_weights_are_on_disk_before_replay_is_asked(train, monkeypatch):
     assert done.summary["checkpoint"]["incomplete"] is None
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("full_from", [0, 6])
 def test_weights_that_fit_are_kept_and_every_command_uses_them(
     train, whole, text, tmp_path, monkeypatch, full_from
@@ -236,6 +242,7 @@ def test_every_way_of_training_resumes_after_an_error(train, monkeypatch, settin
     assert_resumes_exactly(done.folder, whole)
 
 
+@pytest.mark.medium
 def test_steps_that_a_live_stream_cannot_repeat_are_added(train, whole, monkeypatch):
     fail_once(monkeypatch, Shard, "insert", RuntimeError, call=14)
     done = train()
@@ -271,6 +278,7 @@ def frames_of(checkpoint, part):
     return sorted((checkpoint / frame_files.file_of(at.file_id), at.offset) for at in locations)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("part", "damage", "settings"),
     [
@@ -296,6 +304,7 @@ def test_damaged_frames_are_counted_as_lost(stopped, tmp_path, part, damage, set
     verify_checkpoint(list_checkpoints(stopped)[0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("silently", [False, True])
 def test_damage_is_not_linked_into_later_checkpoints(train, monkeypatch, silently):
     def damage(run):
@@ -321,6 +330,7 @@ def test_damage_is_not_linked_into_later_checkpoints(train, monkeypatch, silentl
 # ---------------------------------------------------------------- refusals
 
 
+@pytest.mark.medium
 def test_an_intact_checkpoint_is_not_given_up_for_an_earlier_damaged_one(stopped, tmp_path):
     old = stopped / "checkpoints/step-000004"
     file, offset = frames_of(old, "replay")[0]
@@ -334,6 +344,7 @@ def test_an_intact_checkpoint_is_not_given_up_for_an_earlier_damaged_one(stopped
     assert contents(stopped) == before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["step-000004", "step-000008"])
 @pytest.mark.parametrize("owner", [TorchLearner, Shard, TimeWindows])
 def test_a_refused_resume_changes_nothing(stopped, monkeypatch, owner, name):
@@ -355,6 +366,7 @@ def test_a_refused_resume_keeps_the_recording_and_the_producers_files(run_small,
     assert contents(folder) == before
 
 
+@pytest.mark.medium
 def test_a_resume_that_takes_no_step_keeps_the_later_checkpoints(stopped, monkeypatch):
     monkeypatch.setattr("workflow.driver.run.Run._supervise", raising(StreamError("injected")))
     with pytest.raises(billow.RunFailed, match="injected"):

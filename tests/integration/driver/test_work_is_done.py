@@ -48,6 +48,7 @@ def test_large_batches_take_the_same_steps_on_ray(tmp_path):
     assert ray["weights_digest"] == inline["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_run_that_ends_early_fails(run_light, monkeypatch):
     monkeypatch.setattr(BatchScheduler, "idle", lambda feed: feed.pacing.after_end in (0, 30))
     summary = run_light("limits.steps_after_end=30", inline=True).summary
@@ -58,6 +59,7 @@ def test_a_run_that_ends_early_fails(run_light, monkeypatch):
 # ---------------------------------------------------------------- micro-batches
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("blocks", [False, True])
 @pytest.mark.parametrize("learners", [1, 2, 4, 5])
 def test_the_mean_counts_each_micro_batch_once(
@@ -126,12 +128,14 @@ def test_lost_steps_are_taken_again(run_small, reference_run, settings, between_
     assert sum(e["event"] == "reduce/update" for e in everything) == 14 + summary["steps_lost"]
 
 
+@pytest.mark.medium
 def test_the_last_steps_are_taken_again_too(run_small, reference_run):
     finished = run_small(*SHORT, inline=True, on_turn=kill_all(at_step=14))
     assert finished.summary["steps_lost"] == 14
     assert finished.summary["weights_digest"] == reference_run(*SHORT).summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_batches_too_large_to_keep_are_drawn_anew(run_light, monkeypatch):
     monkeypatch.setattr(step_history, "MIN_STEP_BYTES", 2**40)
     small_buffer = "replay={now: 2, reservoir: 2, rows: 2, batches_per_sample: 2}"
@@ -144,6 +148,7 @@ def test_batches_too_large_to_keep_are_drawn_anew(run_light, monkeypatch):
     assert 0 < clean["ledger"]["trained"] - summary["ledger"]["trained"] <= lost
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kept", [True, False])
 def test_a_run_can_be_resumed_while_it_repeats_steps(run_light, monkeypatch, kept):
     def stop(run):

@@ -95,6 +95,7 @@ def test_large_outputs_keep_to_the_queue():
     assert len(first_outputs(partial(feed_of, cells=2**14))[0]) == 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("learners", [1, 2])
 def test_bursts_and_blocks_resume_to_the_weights_of_single_trips(tmp_path, monkeypatch, learners):
     settings, count = config(SIX, outputs=40), f"learners.count={learners}"

@@ -135,6 +135,7 @@ def test_a_retry_that_differs_is_not_joined_to_the_first_attempt(tmp_path):
     assert [frame.member.step for frame in merged(settings, tmp_path)] == [0, 1, 2, 4, 5]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("path", [None, pytest.param("own.bp5", marks=pytest.mark.slow)])
 def test_a_command_that_dies_is_retried(tmp_path, path):
     command = [sys.executable, "-c", SCRIPT % path]
@@ -196,6 +197,7 @@ def test_whole_members_are_held_out_and_each_has_a_ledger(whole):
         assert used == ((pairs, 0) if member["held_out"] else (0, pairs))
 
 
+@pytest.mark.medium
 def test_resume_is_exact_and_skips_finished_members(tmp_path, whole):
     billow.run(config(parameters=SIX), "limits.max_steps=20", out=tmp_path, inline=True)
     with pytest.raises(billow.ConfigError, match=r"source\.ensemble\.parameters"):
@@ -216,6 +218,7 @@ def test_a_run_survives_a_few_failed_members(tmp_path):
         billow.run(config(parameters={"a": [-1, -2, 1]}), out=tmp_path / "b", inline=True)
 
 
+@pytest.mark.medium
 def test_an_adaptive_design_moves_only_training_members(tmp_path):
     ensemble = {"parameters": {"a": UNIT}, "members": 16, "design": "adaptive"}
     slow = "replay.batches_per_sample=2"

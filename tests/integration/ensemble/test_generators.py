@@ -126,6 +126,7 @@ def test_mistakes_are_refused_with_what_to_write(settings, message):
         load_plan(settings)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("condition", "expected"),
     [('if __name__ == "__main__":', "{'use': 'mine:wave'}"), ("if True:", "{'use': '__main__.")],
@@ -154,6 +155,7 @@ def test_generators_that_take_turns_have_their_own_global_state(reseed):
         assert [u[0] for u in drawn] == np.random.RandomState(1).randn(3).tolist()
 
 
+@pytest.mark.medium
 def test_a_generator_alone_equals_its_recording_and_resumes(tmp_path):
     with billow.Writer(tmp_path / "ramp.bp5") as writer:
         for step, output in enumerate(generators.ramp(1, 0, outputs=30)):
@@ -200,6 +202,7 @@ def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
     return Run(load_plan(settings), make_run_folder(folder, ""), inline=True).go()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("burst", "calls"),
     [

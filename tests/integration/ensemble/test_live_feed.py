@@ -35,6 +35,7 @@ def helpers(monkeypatch):
     return started
 
 
+@pytest.mark.medium
 def test_one_helper_reads_small_and_large_members(tmp_path, helpers):
     with subprocess.Popen([sys.executable, "-c", MEMBER], cwd=tmp_path, env=python_environment()):
         for name, count in ("small.sst", 70), ("large.sst", 5):

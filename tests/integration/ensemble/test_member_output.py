@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from tests.integration.ensemble.test_ensemble import config, merged
 
 SCRIPT = """
@@ -12,6 +14,7 @@ with billow.Writer(parameters=dict(a=0.1)) as writer:
 """
 
 
+@pytest.mark.medium
 def test_the_design_overrides_defaults_and_members_keep_their_iterations(tmp_path):
     settings = config(command=[sys.executable, "-c", SCRIPT], parameters={"a": [7, 8]})
     frames = [(f.member, f.parameters["a"], f.arrays["u"][0]) for f in merged(settings, tmp_path)]

@@ -93,6 +93,7 @@ def before_iteration(monkeypatch, action):
     monkeypatch.setattr(ActorPool, "process", patched)
 
 
+@pytest.mark.medium
 def test_predictions_equal_the_models_and_forecast_the_wave(expected, exported):
     model = billow.load_model(exported, trust="tests")
     assert [step["iteration"] for step in expected] == list(range(0, 20 * PERIOD, PERIOD))
@@ -108,12 +109,14 @@ def test_predictions_equal_the_models_and_forecast_the_wave(expected, exported):
             np.testing.assert_equal(step["prediction/target"], expected[i - 1]["forecast/target"])
 
 
+@pytest.mark.medium
 def test_the_released_layout_is_kept(expected):
     for old, new in zip(list(steps_of(RELEASED)), expected[:3], strict=True):
         for name, array in old.items():
             assert (new[name].shape, new[name].dtype) == (array.shape, array.dtype)
 
 
+@pytest.mark.medium
 def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsys, monkeypatch):
     full_report = Summary.text  # which has the traffic that actors would get
     monkeypatch.setattr(Summary, "text", lambda summary, **_: full_report(summary))
@@ -130,6 +133,7 @@ def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsy
     assert f"{15 * (constant_row - mask)} by sending only changes, {12 * window:,} by" in report
 
 
+@pytest.mark.medium
 def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
     fields = waves(3)
     fields[2]["u"][2, 20] = np.nan
@@ -138,6 +142,7 @@ def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
     assert np.isnan(last["prediction/target"][2]).all()
 
 
+@pytest.mark.medium
 def test_a_forecast_that_is_not_finite_is_an_anomaly(run, tmp_path, monkeypatch):
     monkeypatch.setattr(Network, "forward", lambda _, x: x[:, :1] * np.nan)
     last = infer(run, write(tmp_path / "in.bp5", waves(2)), tmp_path / "out.bp5")[-1]
@@ -145,6 +150,7 @@ def test_a_forecast_that_is_not_finite_is_an_anomaly(run, tmp_path, monkeypatch)
     assert np.isposinf(last["anomaly"]).all()
 
 
+@pytest.mark.medium
 def test_outputs_of_another_shape_than_the_target(run, tmp_path, monkeypatch, capsys):
     source = write(tmp_path / "in.bp5", waves(2))
     monkeypatch.setattr(Network, "forward", lambda _, x: torch.ones_like(x))
@@ -202,6 +208,7 @@ def test_a_forecast_names_the_iteration_that_is_one_model_step_later(tmp_path):
     assert named == [20, 30, 60, 70, None]
 
 
+@pytest.mark.medium
 def test_bad_input_is_refused(run, source, exported, tmp_path, capsys):
     out = tmp_path / "out.bp5"
     for arguments, words in [
@@ -280,6 +287,7 @@ def test_blocks_are_skipped_before_iterations_are_dropped(
     np.testing.assert_allclose(steps[2]["prediction/target"], direct, rtol=1e-5)
 
 
+@pytest.mark.medium
 def test_ctrl_c_closes_a_file(run, source, expected, tmp_path, monkeypatch):
     before_iteration(
         monkeypatch, lambda _, output: output == 4 and signal.raise_signal(signal.SIGINT)
@@ -333,6 +341,7 @@ def test_an_onnx_export_needs_neither_the_network_nor_trust(run, source, tmp_pat
         np.testing.assert_allclose(found[name], values, rtol=1e-3, err_msg=name)
 
 
+@pytest.mark.medium
 def test_a_source_with_half_the_time_step(run, tmp_path, capsys):
     source = write(tmp_path / "in.bp5", waves(3), 2 * PERIOD, dt=0.5)
     assert infer(run, source, tmp_path / "out.bp5")[-1]["forecast_iteration"][0] == 6 * PERIOD
@@ -358,6 +367,7 @@ def test_a_model_of_patches_runs_on_whole_boxes_or_names_patch(tmp_path, capsys,
     assert "trained with Patch" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_a_burst_after_a_sparse_secondary_stream_is_no_back_pressure(run, source, tmp_path):
     sparse = write(tmp_path / "sparse.bp5", [{"w": wave(0)}] * 2, 19 * PERIOD)
     chain = [Channels(records=("u", "w"))]
@@ -391,6 +401,7 @@ SHARING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("case", SHARING)
 def test_windows_that_share_large_frames_give_the_results_of_copies(tmp_path, monkeypatch, case):
     output, chain, inputs = SHARING[case]

@@ -104,6 +104,7 @@ def test_boxes_are_assembled_in_place():
     assert first.T.tolist() == [[300, 300, 301, 301, 302, 302]] * 4
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("history", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_resumed_run_ends_with_the_same_weights(history):
     write("wave.bp5", range(0, 400, 10))
@@ -120,6 +121,7 @@ def test_a_resumed_run_ends_with_the_same_weights(history):
     )
 
 
+@pytest.mark.medium
 def test_the_model_beats_persistence_on_validation_samples_and_unseen_data(capsys):
     train("limits.steps_after_end=60")
     write("unseen.bp5", seed=1)
@@ -141,6 +143,7 @@ def test_validation_that_leaves_no_training_pair_is_refused():
         train("validation.every=2")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("grid", [(9,), (3, 4, 5)])
 def test_init_writes_a_config_for_a_source_without_particles(grid, capsys):
     write("wave.bp5", range(0, 40, 5), grid=grid)
@@ -150,6 +153,7 @@ def test_init_writes_a_config_for_a_source_without_particles(grid, capsys):
     assert summary["loss_last"] < summary["loss_first"]
 
 
+@pytest.mark.medium
 def test_init_unrolls_a_long_series_and_gives_the_model_its_static_fields(capsys):
     with billow.Writer("wave.bp5") as writer:
         for step in range(50):

@@ -36,6 +36,7 @@ def shuffled(tmp_path_factory):
     return write_series(tmp_path_factory.mktemp("series") / "s.bp5", SHUFFLED)
 
 
+@pytest.mark.medium
 @ORDERS
 @pytest.mark.parametrize("readers", [1, 2])
 def test_all_iterations_are_used_in_order_of_arrival(tmp_path, numbers, readers):
@@ -71,6 +72,7 @@ def test_a_recording_keeps_iterations_that_follow_its_last_step(tmp_path, shuffl
     assert used(run) == 2 * 7 * BOXES
 
 
+@pytest.mark.medium
 @ORDERS
 def test_two_streams_in_the_same_order_are_joined(tmp_path, numbers):
     main = write_series(tmp_path / "a.bp5", numbers, records=("momentum", "mass"))
@@ -94,6 +96,7 @@ class Restarted(Recording):
         return iter(frames[:5] + frames[3:])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("readers", [1, 2])
 def test_repeated_iterations_are_counted_as_dropped(tmp_path, shuffled, readers, caplog):
     config = replaying(shuffled, f"{__name__}:Restarted")
@@ -103,6 +106,7 @@ def test_repeated_iterations_are_counted_as_dropped(tmp_path, shuffled, readers,
     assert "was repeated" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make_config", [config_for, replaying])
 def test_an_iteration_that_vanishes_in_the_driver_fails_the_run(
     tmp_path, shuffled, monkeypatch, make_config
@@ -127,6 +131,7 @@ def test_boxes_left_at_a_clean_stop_are_unread(tmp_path, shuffled):
     assert ledger["lost"] == 0
 
 
+@pytest.mark.medium
 def test_iterations_before_joining_a_foreign_stream_are_counted(tmp_path):
     command = [sys.executable, foreign_series.__file__, tmp_path]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as writer:

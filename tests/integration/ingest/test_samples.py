@@ -112,6 +112,7 @@ def cloud(count):
     return np.random.default_rng(0).normal(0.2, 0.01, (count, 3))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(30))
 def test_samples_follow_random_weights_units_origins_axes_and_chunks(path, seed):
     rng, count, wanted = np.random.default_rng(seed), 900, 400

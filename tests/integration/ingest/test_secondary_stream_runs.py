@@ -119,6 +119,7 @@ def test_two_recordings_teach_what_one_teaches(learn, one_stream, tmp_path):
     assert_same(one_stream, two)
 
 
+@pytest.mark.medium
 def test_radiation_in_hdf5_belongs_to_the_particles_of_its_iteration(learn, picongpu):
     """Output of PIConGPU: two ranks, and the running total of the radiation that is all ranks'."""
     finished = learn(

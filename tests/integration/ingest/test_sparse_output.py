@@ -48,6 +48,7 @@ def learn(tmp_path):
     return run
 
 
+@pytest.mark.medium
 def test_empty_tiles_do_not_count_against_the_drop_limit(learn):
     summary = learn("source.tiles={x: 4, z: 4}")
     assert (summary["samples"], summary["frames_dropped"]) == (9, 12 * 15)

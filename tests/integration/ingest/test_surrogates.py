@@ -127,6 +127,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("unroll", [1, 3])
 def test_an_exact_model_has_no_error_under_forcing(unroll):
     forced("train.bp5")
@@ -147,6 +148,7 @@ def test_an_exact_model_has_no_error_under_forcing(unroll):
     assert "forecast/target" not in last  # the next heating is unknown
 
 
+@pytest.mark.medium
 def test_a_small_wave_beside_land_is_learned_and_predicted():
     write("train.bp5", sea())
     summary = train(
@@ -163,6 +165,7 @@ def test_a_small_wave_beside_land_is_learned_and_predicted():
     assert max(step["anomaly"][0] for step in steps[1:]) < 0.3
 
 
+@pytest.mark.medium
 def test_a_rollout_takes_land_as_the_named_fill_value_or_as_a_mask():
     land = np.arange(32) < 4
     write("train.bp5", [np.where(land, 0, wave(i)) for i in range(9)])
@@ -174,6 +177,7 @@ def test_a_rollout_takes_land_as_the_named_fill_value_or_as_a_mask():
         np.testing.assert_equal(model.rollout(state[None, None], 2), expected)
 
 
+@pytest.mark.medium
 def test_the_fill_value_of_a_state_at_rest_is_no_anomaly():
     write("train.bp5", [np.where(np.arange(32) < 4, 1e20, min(i, 1) * wave(i)) for i in range(9)])
     train(config([NEXT]))
@@ -187,6 +191,7 @@ def test_a_mask_that_a_transform_makes_is_known_to_the_export():
     np.testing.assert_equal(np.isnan(exported().rollout(state, 1)[0]), np.isnan(state))
 
 
+@pytest.mark.medium
 def test_the_times_of_an_adaptive_step_are_never_guessed(caplog):
     times_s, u, truth = np.cumsum(0.01 + 0.05 * np.sin(np.arange(20)) ** 2), wave(0), []
     with billow.Writer("train.bp5") as writer:
@@ -214,6 +219,7 @@ def test_the_times_of_an_adaptive_step_are_never_guessed(caplog):
             model.rollout(state, 4, **inputs | wrong)
 
 
+@pytest.mark.medium
 def test_other_quantities_and_time_steps_are_refused(capsys, caplog):
     def series(path, names="xy", **options):
         fields = [dict.fromkeys(names, wave(i)) for i in range(8)]
@@ -232,6 +238,7 @@ def test_other_quantities_and_time_steps_are_refused(capsys, caplog):
     assert "grid spacing is 0.5 m in x" in caplog.text
 
 
+@pytest.mark.medium
 def test_inference_fills_nan_as_the_run_did_and_draws_nothing_at_random(caplog):
     fields = [np.where(np.arange(32) < 4, np.nan, wave(i)) for i in range(9)]
     write("train.bp5", fields)
@@ -244,6 +251,7 @@ def test_inference_fills_nan_as_the_run_did_and_draws_nothing_at_random(caplog):
     assert "jitter is random, so it is left out" in caplog.text
 
 
+@pytest.mark.medium
 def test_fine_tuning_can_keep_the_statistics():
     write("train.bp5", [wave(i) for i in range(9)])
     write("warm.bp5", [5 + wave(i) for i in range(9)])
@@ -253,6 +261,7 @@ def test_fine_tuning_can_keep_the_statistics():
     np.testing.assert_equal(exported("new").moments, before)
 
 
+@pytest.mark.medium
 def test_early_stopping_keeps_the_best_average_also_when_resumed(capsys):
     whole = train(everything(), out="whole")
     best = whole["best"]
@@ -292,6 +301,7 @@ def test_options_that_cannot_work_are_refused(model, overrides, message):
         train(config([NEXT], **model), *overrides)
 
 
+@pytest.mark.medium
 def test_a_batch_keeps_its_mask_and_statistics_when_a_trainer_moves_it():
     write("train.bp5", [np.ma.masked_equal(u, -9999) for u in sea(9)])
     with billow.dataset(config([NEXT])) as data:

@@ -56,6 +56,7 @@ def journaled(folder):
     ]
 
 
+@pytest.mark.medium
 def test_a_logger_gets_the_config_every_step_and_the_summary_across_a_resume(tmp_path):
     run(tmp_path, {"use": LINES, "path": str(path := tmp_path / "lines")})
     summary = resume(tmp_path).summary
@@ -71,6 +72,7 @@ def test_a_logger_gets_the_config_every_step_and_the_summary_across_a_resume(tmp
     assert ["log", 20, {"validation/loss": summary["loss_last"]}] in lines(path)
 
 
+@pytest.mark.medium
 def test_failing_and_slow_loggers_are_reported_and_training_goes_on(tmp_path, monkeypatch, caplog):
     def wait(process, until):  # the slow logger gets no time, and the others all that they need
         slow = process is slow_ones[-1]

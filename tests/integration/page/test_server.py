@@ -60,6 +60,7 @@ def finished(tmp_path_factory):
     return run_in(tmp_path_factory.mktemp("page"), inline=True)
 
 
+@pytest.mark.medium
 def test_every_route_of_a_finished_run_answers_with_its_journal(finished):
     run = finished
     with page(run.folder) as url:
@@ -121,6 +122,7 @@ def test_beyond_this_machine_nothing_is_told_without_the_token(tmp_path):
         assert get(url, "news")[0] == 200
 
 
+@pytest.mark.medium
 def test_a_living_run_is_running_also_for_who_asks_first_or_once_a_minute(tmp_path, monkeypatch):
     """A browser in the background asks so seldom that nothing is read in between."""
     monkeypatch.setattr("workflow.page.reader.IDLE_S", 0.1)
@@ -148,6 +150,7 @@ def test_what_a_summary_of_odd_numbers_says_is_an_answer(tmp_path):
         assert told(url, "news")["ledger"]["made"] == 0
 
 
+@pytest.mark.medium
 def test_a_growing_journal_is_told_from_where_one_stands(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
         journal.heartbeat()
@@ -245,6 +248,7 @@ def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml)
         get(address)
 
 
+@pytest.mark.medium
 def test_the_page_beside_a_run_answers_while_it_goes_on(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
         journal.heartbeat()
@@ -270,6 +274,7 @@ def test_watching_a_page_on_a_port_that_is_taken_is_refused_in_words(tmp_path, c
     assert "Cannot listen on --host 127.0.0.1 --port" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
         for step in range(70):

@@ -15,6 +15,7 @@ from transforms.spectrum import LogSpectrum
 from workflow.types import Hosting
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("gamma", [1.021, 1.06])
 def test_opposite_detectors_give_the_ratio_of_theory(gamma):
     radiation = Radiation(directions=((1, 0, 0), (-1, 0, 0)), frequencies=8, lowest=1, highest=3)

@@ -41,6 +41,7 @@ def generator(motion):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("motion", ["vortex", "frozen"])
 def test_what_a_reader_gets_is_what_one_thread_computes(tmp_path, motion):
     path = tmp_path / "flow"

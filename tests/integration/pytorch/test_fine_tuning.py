@@ -84,6 +84,7 @@ def test_prefixes_and_other_objects_do_not_matter(content, wrapping):
     assert not Path("ran").exists()
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore")
 def test_a_lightning_checkpoint_loads(caplog):
     model = Lit(argparse.Namespace(lr=0.1), Path("data"))
@@ -134,6 +135,7 @@ def test_a_backbone_finds_its_place(caplog):
     assert "Missing from the source: head.weight, head.bias." in caplog.text
 
 
+@pytest.mark.medium
 def test_a_billow_model_loads_into_other_wrappers_and_in_part(caplog):
     frozen = "learners.optimizer.lr=1e-30"
     kit.run(kit.config(network, loss=Weighted))
@@ -174,6 +176,7 @@ def numbered(seed, start=0.0):
         yield output | {"number": number}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("start", [0.0, 1.7e9])
 def test_the_context_has_the_unrolled_step_and_its_time(start):
     def loss(output, target, context):
@@ -192,6 +195,7 @@ def held_out_times(folder="run"):
     }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "limit"),
     [
@@ -238,6 +242,7 @@ def test_a_resume_trains_on_longer_rollouts(source, limit, request):
     assert kit.events("learner/heldout_loss")[-1]["terms"]["index"] == 0
 
 
+@pytest.mark.medium
 def test_a_resume_with_noise_keeps_replay():
     kit.run(kit.config(), "limits.max_steps=5")
     quiet = billow.resume("run", MORE, out="quiet", inline=True).summary

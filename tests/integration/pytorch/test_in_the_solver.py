@@ -65,6 +65,7 @@ def test_the_module_is_the_network_between_its_normalisations():
     assert header["about"]["torchscript"]["inputs"] == {"input": [2, None]}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("stage", "channels", "options"),
     [({}, 2, {"predict_change": True}), ({"history": 5}, 6, {"memory": 2})],
@@ -109,6 +110,7 @@ class Branching(nn.Conv1d):
         return super().forward(-u if branches else u).reshape(len(u), 1, -1)
 
 
+@pytest.mark.medium
 def test_a_trace_is_never_used_off_its_path(capsys):
     kit.run(kit.config({"use": Branching, "on": "value"}), out="value")
     assert main(["export", "value", "--out", "m.torchscript"]) == 2

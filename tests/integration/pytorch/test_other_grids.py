@@ -66,6 +66,7 @@ def is_among(array, name, sent):
     return any(np.allclose(array, stacked(output[name]), rtol=1e-6) for output in sent)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("given", "wanted", "source"),
     [
@@ -122,6 +123,7 @@ def test_an_openpmd_reader_gets_the_same_arrays():
     series.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", [True, False])
 def test_only_the_grid_is_cropped_and_tiled(first):
     write("set.bp5")
@@ -161,6 +163,7 @@ def test_a_patch_of_one_of_two_grids_is_refused():
         kit.run(pair("coarse", "fine", {"use": "transforms.fields:Patch", "size": 2}))
 
 
+@pytest.mark.medium
 def test_sensors_between_the_outputs_of_the_field_form_time_windows():
     def simulate(seed):
         for step, output in enumerate(kit.wave(seed, cells=5)):

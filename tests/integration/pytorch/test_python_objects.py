@@ -81,6 +81,7 @@ def local_config():
     return settings | {"callbacks": [lambda model, samples, step: {"twice": factor * step}]}
 
 
+@pytest.mark.medium
 def test_a_run_starts_from_the_weights_of_a_module_and_leaves_it_alone():
     network = nn.Sequential(kit.conv(out=4), nn.Dropout(0.1), kit.conv(4)).eval()
     before = {name: weight.clone() for name, weight in network.state_dict().items()}
@@ -97,6 +98,7 @@ def test_a_run_starts_from_the_weights_of_a_module_and_leaves_it_alone():
     assert plugins.load(loaded.learners.model["network"]["use"], "").training
 
 
+@pytest.mark.medium
 def test_later_commands_need_only_the_saved_copies(new_process, monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     whole = kit.run(local_config(), out="whole")
@@ -157,6 +159,7 @@ def test_an_inline_run_calls_the_functions_themselves():
         assert len(counts) == len(steps)
 
 
+@pytest.mark.medium
 def test_a_compiled_module_and_one_inside_a_class_are_copied():
     inner = kit.conv()
     before = inner.weight.clone()

@@ -59,6 +59,7 @@ def network(residual=None):
     return nn.Sequential(*layers)
 
 
+@pytest.mark.medium
 def test_a_model_that_was_trained_with_the_text_keeps_it(monkeypatch, caplog):
     settings = kit.config({"use": network, "residual": "None"})
     with monkeypatch.context() as earlier_release:
@@ -87,6 +88,7 @@ def test_check_counts_the_readers_of_a_simulation_that_is_too_large_to_try(capsy
     assert "does not fit into memory" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("memory_mb", ["null", "0.001"])
 def test_replay_grows_with_its_samples(memory_mb, monkeypatch):
     limit = f"replay.memory_mb={memory_mb}"

@@ -68,6 +68,7 @@ def check_weights():
         assert bias == inference_weights(state)["weights/bias"].item()
 
 
+@pytest.mark.medium
 def test_a_callback_sees_its_step_in_physical_units_and_changes_nothing():
     frames = write_set()[:, None]
     settings = with_callbacks(Watcher, settings=config(NEXT), data="set.bp5")
@@ -80,6 +81,7 @@ def test_a_callback_sees_its_step_in_physical_units_and_changes_nothing():
     assert [summary[k] == plain[k] for k in ("weights_digest", "loss_last")] == [True, True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("data", [[], ["set.bp5"]])
 def test_a_number_decides_on_the_best_checkpoint_across_a_resume(data):
     write_set()
@@ -104,6 +106,7 @@ def test_failures_are_reported_and_a_callback_stops_the_run(caplog):
         run(with_callbacks(kit.OwnModel), out="other")
 
 
+@pytest.mark.medium
 def test_images_reach_the_page_and_only_from_the_run_folder():
     run(with_callbacks(pictures))
     charts = read_page(Path("run")).charts

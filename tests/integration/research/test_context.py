@@ -20,6 +20,7 @@ UNROLLED = {**NEXT, "unroll": 2, "validation_unroll": 3}
 seen = []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("options", "overrides"),
     [
@@ -40,6 +41,7 @@ def test_the_true_solution_has_no_residual_in_training_and_validation(options, o
             assert event["terms"]["step"] == event["step"]
 
 
+@pytest.mark.medium
 def test_a_model_plug_in_is_unrolled_like_supervised_and_has_baselines():
     settings = config(UNROLLED, ALPHA, loss=physics, network=kit.CONV)
     usual = run(settings, out="usual")
@@ -51,6 +53,7 @@ def test_a_model_plug_in_is_unrolled_like_supervised_and_has_baselines():
     assert kit.evaluated("run")["one_step"]["samples"] > 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", [[4, 6], pytest.param([128, 300], marks=pytest.mark.slow)])
 def test_it_resumes_exactly_and_works_with_evaluate_export_and_infer(shape):
     settings = config(UNROLLED, ALPHA, loss=physics, predict_change=True, producer={"shape": shape})
@@ -97,6 +100,7 @@ class Cubic(ChannelNormaliser):
         return super().denormalise(name, stacked**3, moments)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("settings", "overrides", "message"),
     [

@@ -76,6 +76,7 @@ def windowed(model, frames):
     return model.predict({"input": inputs[None]})["target"][0, 0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stride", [1, 2])
 def test_rollout_and_infer_agree_with_the_windows_of_training(stride):
     whole = run(both(stride), out="whole")

@@ -82,6 +82,7 @@ def check_echo(summary):
     assert second != pytest.approx(first, rel=0.02)
 
 
+@pytest.mark.medium
 def test_a_plug_in_gets_the_losses_also_after_a_resume():
     run(steered(Echo), "limits.max_steps=15")
     check_echo(billow.resume("run", "limits={}", inline=True).summary)

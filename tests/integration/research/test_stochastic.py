@@ -33,6 +33,7 @@ class Walker(nn.Module):
         return x + torch.randn_like(x) + 0 * self.idle
 
 
+@pytest.mark.medium
 def test_an_exact_distribution_is_calibrated_and_its_draws_follow_the_seed():
     settings = config(NEXT, network=Walker) | {"source": {"producer": walk}}
     run(settings, "transforms.normaliser=null")
@@ -81,6 +82,7 @@ def test_an_export_is_scored_with_its_own_predictions(file, options, capsys):
     assert "--trust tests" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_an_export_of_a_point_cloud_model_scores_like_its_run(reference_run, small_yaml):
     folder = reference_run().folder
     exported(folder)

@@ -19,6 +19,7 @@ def kept():
     return held_out_samples(list_checkpoints(Path("run"))[0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("file", ["set.bp5", "set.h5", "set.yaml"])
 @pytest.mark.parametrize("source", [[], ["source={contact: train.bp5}"]])
 def test_the_curve_is_the_loss_on_the_whole_set_and_nothing_is_held_out(file, source):
@@ -37,6 +38,7 @@ def test_the_curve_is_the_loss_on_the_whole_set_and_nothing_is_held_out(file, so
     assert kit.evaluated("run")["samples"] == len(kept())
 
 
+@pytest.mark.medium
 def test_configs_are_simulated_and_unrolled_and_a_resume_is_exact(caplog):
     ensemble = {"parameters": {"alpha": [0.1, 0.2]}}
     source = {"producer": {"use": f"{kit.__name__}:heat"}, "ensemble": ensemble}
@@ -56,6 +58,7 @@ def test_configs_are_simulated_and_unrolled_and_a_resume_is_exact(caplog):
         billow.resume("run", "validation={}", inline=True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -78,6 +81,7 @@ def test_a_run_without_a_training_step_is_not_validated():
         run(config(NEXT, producer={"outputs": 1}), "validation.data=set.bp5")
 
 
+@pytest.mark.medium
 def test_a_dataset_returns_the_set():
     frames = write_set()
     with billow.dataset(
@@ -87,6 +91,7 @@ def test_a_dataset_returns_the_set():
         np.testing.assert_allclose(data.held_out().denormalise("target")[:, 0], frames[1:], 1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("members", "each"), [(2, 29), (6, 8)])
 def test_held_out_members_share_the_whole_budget(members, each):
     settings = config(members=members, producer={"outputs": 30})

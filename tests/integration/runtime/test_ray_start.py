@@ -143,6 +143,7 @@ def recorded(folder, program):
     return (folder / "urls").read_text().split()
 
 
+@pytest.mark.medium
 @either_start
 def test_starting_ray_makes_no_request_and_leaves_the_home_empty(tmp_path, prologue):
     assert recorded(tmp_path, prologue + START) == []

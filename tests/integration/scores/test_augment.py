@@ -32,6 +32,7 @@ def augmented(*stages, window=NEXT, **model):
     return settings
 
 
+@pytest.mark.medium
 def test_the_generated_config_trains_on_all_cells_of_a_large_grid(capsys):
     index = np.arange(600.0 * 700, dtype="f4").reshape(600, 700)
     write("large.bp5", ({"u": index + step / 16} for step in range(6)))
@@ -68,6 +69,7 @@ def test_a_patch_has_valid_cells_if_it_can():
     assert np.isfinite(patches).any(axis=2).all()
 
 
+@pytest.mark.medium
 def test_an_augmented_run_resumes_exactly_and_works_with_all_commands():
     window = {**NEXT, "unroll": 2}
     settings = augmented(PATCH, {"use": flip}, window=window, loss={"use": mean_square})

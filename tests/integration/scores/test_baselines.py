@@ -49,6 +49,7 @@ class Noise(torch.nn.Conv1d):
         return 0 * super().forward(x) + torch.randn_like(x)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("batch_size", [1, 4])
 def test_a_calibrated_stochastic_model_beats_the_mean(batch_size):
     noise = [{"u": u} for u in np.random.default_rng(0).normal(size=(24, 2048))]
@@ -94,12 +95,14 @@ def inversion(*, is_ambiguous):
         return baseline, {row["of"]: float(row["crps_x"]) for row in csv.DictReader(file)}
 
 
+@pytest.mark.medium
 def test_the_nearest_spectrum_is_found_in_the_training_data_of_all_shards():
     baseline, by_evaluate = inversion(is_ambiguous=False)
     assert baseline < 0.001
     assert by_evaluate["nearest training samples"] == pytest.approx(baseline, rel=1e-3)
 
 
+@pytest.mark.medium
 def test_several_neighbours_are_drawn_where_the_answer_is_ambiguous():
     baseline, by_evaluate = inversion(is_ambiguous=True)
     assert by_evaluate["nearest training samples"] == pytest.approx(baseline, rel=1e-3)
@@ -112,6 +115,7 @@ def globe(latitudes=(-80.0, -30.0, 20.0, 70.0)):
     return data
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("latitudes", "widths"), [((-80, -30, 20, 70), 1), ((-80, -60, 0, 70), [20, 40, 65, 70])]
 )
@@ -173,6 +177,7 @@ def humidity(sizes):
     return data.u.values, np.cos(np.radians(data.lat.values))[:, None]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("sizes", "axis"), [((1e-6, 1e-4, 1e-3, 1e-2), "component"), ([1] * 4, "z")]
 )

@@ -43,6 +43,7 @@ def classifier(layer="Identity", **model):
     return config({"contact": write("train.bp5", flames())}, *chain, network=network, **model)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "model",
     [
@@ -62,6 +63,7 @@ def test_a_model_that_needs_raw_targets_is_told_the_one_setting(model, caplog):
     assert 0 < summary["loss_last"] < summary["loss_first"]
 
 
+@pytest.mark.medium
 def test_raw_labels_reach_the_loss_the_export_and_evaluate(capsys):
     settings = classifier(loss={"use": "torch.nn:BCEWithLogitsLoss"})
     summary = run(settings, RAW, "validation.data=train.bp5")
@@ -149,6 +151,7 @@ def uses_the_mask(output, target, context):
     return (output - target).square().sum() / context.valid.sum()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("loss", [forgets_the_mask, uses_the_mask])
 def test_a_loss_with_a_context_is_told_to_use_its_mask(loss, caplog):
     outputs = [{"u": np.where(np.arange(32) < 8, output["x"], np.nan)} for output in flames()]
@@ -190,6 +193,7 @@ def forced(cut):
     return settings
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cut", ["slice", "detached"])
 def test_a_view_of_an_input_has_its_units_in_validation(cut):
     summary = run(forced(cut), "validation.data=train.bp5")
@@ -201,6 +205,7 @@ def test_a_copy_of_an_input_is_not_given_the_units_of_the_target():
         run(forced("copy"))
 
 
+@pytest.mark.medium
 def test_an_assumed_unit_is_reported(caplog):
     run(forced("derived"))
     assert "takes it to have the units of 'target'" in caplog.text

@@ -23,6 +23,7 @@ def ensemble(members, use=waves):
     }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("seed", "repeated"), [(0, 10), (7, 0)])
 def test_a_validation_config_with_the_same_seed_is_noticed(seed, repeated, caplog):
     data = save("unseen.yaml", {"seed": seed, "source": ensemble(2)})
@@ -42,6 +43,7 @@ def test_equal_members_are_noticed(caplog):
     assert WARNING in caplog.text
 
 
+@pytest.mark.medium
 def test_evaluate_counts_the_test_samples_that_were_trained_on_before_a_resume(caplog):
     outputs = list(pairs(0, 18))
     run(pair_config(outputs), "limits.max_steps=5")

@@ -73,6 +73,7 @@ def check_against_exports(summary, outputs, fixed):
         assert summary["forgetting"]["losses"][-1] == pytest.approx(windows, rel=1e-3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_fixed_set", [False, True])
 @pytest.mark.parametrize(("seed", "drift"), [(0, "grows"), (1, "shrinks"), (2, "shifts")])
 def test_all_scores_are_those_of_the_exports(seed, drift, has_fixed_set):
@@ -114,6 +115,7 @@ def physical_and_plain(output, target, context):
     }
 
 
+@pytest.mark.medium
 def test_an_unchanged_function_has_one_loss_on_a_fixed_set_whatever_it_trains_on():
     u = np.array([output["u"] for output in waves("steady", seed=1, outputs=6)])
     data = f"validation.data={write('fixed.bp5', [{'u': frame} for frame in u])}"
@@ -128,6 +130,7 @@ def test_an_unchanged_function_has_one_loss_on_a_fixed_set_whatever_it_trains_on
         assert not read_overview(Path(drift)).overview.changes
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("drift", ["grows", "shrinks", "shifts"])
 def test_an_unchanged_function_neither_learns_nor_forgets(drift):
     summary = run(persistence(drift), *EVERY, FROZEN)
@@ -139,6 +142,7 @@ def test_an_unchanged_function_neither_learns_nor_forgets(drift):
     assert changes == [(step, "other validation samples") for step in steps] != []
 
 
+@pytest.mark.medium
 def test_a_resumed_run_reports_the_same_scores():
     settings = pair_config(pairs(0, 40, "grows"))
     whole = run(settings, *EVERY, BEST, out="whole")
@@ -148,6 +152,7 @@ def test_a_resumed_run_reports_the_same_scores():
         assert resumed[key] == whole[key]
 
 
+@pytest.mark.medium
 def test_evaluate_repeats_the_numbers_of_the_final_block(capsys):
     outputs = list(pairs(0, 24)) + list(pairs(1, 24, "shifts"))
     summary = run(pair_config(outputs), *EVERY, BEST, "learners.ema=0.5")
@@ -198,6 +203,7 @@ def plug_in_run(model):
     return run(settings, *EVERY, BEST, f"validation.data={write('fixed.bp5', pairs(2, 5))}")
 
 
+@pytest.mark.medium
 def test_a_plug_in_is_ranked_by_its_predictions_when_its_units_move(capsys):
     summary = plug_in_run(Predicting)
     x, truth = stacked(list(pairs(2, 5)))
@@ -212,6 +218,7 @@ def test_a_plug_in_is_ranked_by_its_predictions_when_its_units_move(capsys):
     assert "the normalisation moved" in capsys.readouterr().out
 
 
+@pytest.mark.medium
 def test_a_plug_in_without_predictions_is_told_that_its_ranking_is_unsound(caplog):
     plug_in_run(OwnLoss)
     assert "keep_best compares losses in different units" in caplog.text
@@ -233,6 +240,7 @@ def largest_error(model, samples, step):
     return {"error": error, "own": model.losses(samples)["total"], "count": len(samples["input"])}
 
 
+@pytest.mark.medium
 def test_the_network_gets_no_more_samples_in_validation_than_in_training():
     settings = pair_config(pairs(0, 12))
     settings["learners"]["model"]["network"] = {"use": Small}

@@ -98,6 +98,7 @@ def test_a_refused_step_leaves_the_file_usable(tmp_path, step, fields, message):
     assert [frame.iteration for frame in read(tmp_path / "a.bp5")[0]] == [0, 1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "fails"), [("a.sst", False), ("a.sst", True), ("a.bp5", True)])
 def test_all_steps_arrive_and_an_exception_is_no_normal_end(tmp_path, name, fails):
     script = f"""

@@ -53,6 +53,7 @@ def read(path, told):
         reader.close()
 
 
+@pytest.mark.medium
 @examples(25)
 @given(made=kit.series())
 def test_what_openpmd_api_writes_is_read_as_it_was_written_and_as_it_reads_it(place, made):
@@ -62,6 +63,7 @@ def test_what_openpmd_api_writes_is_read_as_it_was_written_and_as_it_reads_it(pl
     assert read(path, read_by_openpmd_api(path)) == []
 
 
+@pytest.mark.medium
 @examples(25)
 @given(data=st.data())
 def test_what_other_codes_write_in_their_own_ways_is_read_as_it_was_written(place, data):
@@ -74,6 +76,7 @@ def test_what_other_codes_write_in_their_own_ways_is_read_as_it_was_written(plac
     assert read(path, told if ways.steps else sorted(told, key=lambda one: one[0])) == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", [".h5", ".json", ".bp4"])
 def test_other_files_of_openpmd_api_are_read_as_they_were_written(place, ending):
     """JSON has no infinity, and nothing that is no number."""

@@ -58,6 +58,7 @@ def series(tmp_path_factory):
     return folder
 
 
+@pytest.mark.medium
 def test_picongpu_s_hdf5_and_its_bp5_give_the_same_frames(picongpu):
     kinds = {"bp5": "khi2d_range_varbased.bp5", "hdf5": "khi2d_range_001200.h5"}
     seen, told = {}, {}
@@ -116,6 +117,7 @@ def test_a_pattern_names_a_file_per_iteration(series, ending, pattern):
     assert reader.state() is StreamState.ENDED
 
 
+@pytest.mark.medium
 def test_a_file_that_does_not_come_is_a_timeout_and_a_late_one_is_awaited(series, tmp_path):
     with pytest.raises(StreamTimeout, match=r"nothing\.h5"):
         streams.open_reader("hdf5", tmp_path / "nothing.h5", name="s", deadline_s=0.1)
@@ -196,6 +198,7 @@ time.sleep(600)
     assert outcome(path) == "refused"
 
 
+@pytest.mark.medium
 def test_one_damaged_file_of_a_series_is_an_error_and_the_others_are_read(series, tmp_path):
     for file in series.glob("simData_*.h5"):
         shutil.copy(file, tmp_path)
@@ -218,6 +221,7 @@ def test_one_damaged_file_of_a_series_is_an_error_and_the_others_are_read(series
     assert "simData_000020" in skipped
 
 
+@pytest.mark.medium
 def test_a_killed_reading_process_is_an_error_that_says_so(series):
     reader = streams.open_reader("hdf5", series / "all.h5", name="s")
     arrival = reader.poll()
@@ -229,6 +233,7 @@ def test_a_killed_reading_process_is_an_error_that_says_so(series):
     reader.close()
 
 
+@pytest.mark.medium
 def test_a_closed_reader_leaves_no_process_behind(series):
     reader = streams.open_reader("hdf5", series / "all.h5", name="s")
     reader.poll()
@@ -240,12 +245,14 @@ def test_a_closed_reader_leaves_no_process_behind(series):
 # ---------------------------------------------------------------- in a run
 
 
+@pytest.mark.medium
 def test_without_the_extra_the_error_says_how_to_install_it(series, monkeypatch):
     monkeypatch.setattr(client, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install .*/.*\[hdf5\]"):
         streams.open_reader("hdf5", series / "all.h5", name="s")
 
 
+@pytest.mark.medium
 def test_openpmd_api_is_not_imported_by_the_process_that_reads(series):
     program = (
         "import sys; from workflow import streams;"
@@ -287,6 +294,7 @@ def learn_from(contact, engine):
     return SMALL[:start] + source + SMALL[end:]
 
 
+@pytest.mark.medium
 def test_a_run_on_hdf5_ends_with_the_weights_of_a_run_on_bp5(run_small, khi):
     digests = {}
     for engine, name in (("bp5", "khi.bp5"), ("hdf5", "khi.h5")):
@@ -298,6 +306,7 @@ def test_a_run_on_hdf5_ends_with_the_weights_of_a_run_on_bp5(run_small, khi):
     assert digests["bp5"] == digests["hdf5"]
 
 
+@pytest.mark.medium
 def test_a_pattern_is_accepted_as_a_contact_and_one_that_matches_nothing_is_not(khi, tmp_path):
     text = learn_from(khi / "simData_%06T.bp5", "bp5")
     assert plan(small_config(tmp_path, text=text)).boxes == 2
@@ -306,6 +315,7 @@ def test_a_pattern_is_accepted_as_a_contact_and_one_that_matches_nothing_is_not(
             plan(small_config(tmp_path, text=learn_from(khi / name, "bp5")))
 
 
+@pytest.mark.medium
 def test_a_recording_in_hdf5_is_restreamed_as_one_in_bp5(khi):
     both = [Recording(path=str(khi / name)) for name in ("khi.bp5", "khi.h5")]
     assert both[0].outputs == both[1].outputs

@@ -117,6 +117,7 @@ def assert_same(seen, told, series, corner):
                 assert series.mesh_position[name] == peer["position"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "corner", "boxes"),
     [
@@ -145,6 +146,7 @@ def test_real_picongpu_output_is_read_as_openpmd_api_reads_it(picongpu, name, co
     reader.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("encoding", kit.ENCODINGS)
 @pytest.mark.parametrize("name", ["khi2d_range_varbased.bp5", "khi3d_range_varbased.bp5"])
 def test_a_recording_that_is_published_again_says_the_same(picongpu, tmp_path, name, encoding):
@@ -184,6 +186,7 @@ def our_writer(engine, path, encoding):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("encoding", kit.ENCODINGS)
 @pytest.mark.parametrize("engine", ["bp5", "sst"])
 def test_openpmd_api_reads_what_we_write(tmp_path, engine, encoding):
@@ -319,6 +322,7 @@ series.close()
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("encoding", kit.ENCODINGS)
 @pytest.mark.parametrize("engine", ["bp5", "sst"])
 def test_we_read_what_openpmd_api_writes(tmp_path, engine, encoding):

@@ -44,6 +44,7 @@ def go_on(writer, reader, iterations):
         arrival.release()
 
 
+@pytest.mark.medium
 def test_a_reader_killed_while_it_waits_to_be_let_in_does_not_take_the_writer_with_it(
     tmp_path, start
 ):
@@ -62,6 +63,7 @@ def test_a_reader_killed_while_it_waits_to_be_let_in_does_not_take_the_writer_wi
     first.close()
 
 
+@pytest.mark.medium
 def test_a_reader_that_is_not_let_in_in_time_says_so_and_leaves_the_writer_in_peace(
     tmp_path, start
 ):
@@ -77,6 +79,7 @@ def test_a_reader_that_is_not_let_in_in_time_says_so_and_leaves_the_writer_in_pe
     first.close()
 
 
+@pytest.mark.medium
 def test_a_frozen_receiver_ends_when_its_reader_leaves_and_the_simulation_goes_on(tmp_path, start):
     path = tmp_path / "s"
     writer = start("endless", "sst", path, "variable_based", "1", "QueueLimit=1")
@@ -92,6 +95,7 @@ def test_a_frozen_receiver_ends_when_its_reader_leaves_and_the_simulation_goes_o
     assert [writer.process.stdout.readline() for _ in range(6)][-1] == "40\n"
 
 
+@pytest.mark.medium
 def test_a_dead_receiver_is_a_lost_node_and_not_a_lost_producer(tmp_path, start):
     path = tmp_path / "s"
     writer = start("endless", "sst", path)
@@ -103,6 +107,7 @@ def test_a_dead_receiver_is_a_lost_node_and_not_a_lost_producer(tmp_path, start)
     reader.close()
 
 
+@pytest.mark.medium
 def test_a_killed_writer_is_lost_and_not_an_end_to_a_receiver_too(tmp_path, start):
     path = tmp_path / "s"
     writer = start("endless", "sst", path)
@@ -115,6 +120,7 @@ def test_a_killed_writer_is_lost_and_not_an_end_to_a_receiver_too(tmp_path, star
     reader.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("fault", "reads"),
     [(signal.SIGSTOP, 3), (signal.SIGCONT, 3), (signal.SIGKILL, 3), (signal.SIGKILL, 0)],
@@ -141,6 +147,7 @@ def test_every_read_after_the_writer_died_reports_a_lost_producer(
     reader.close()
 
 
+@pytest.mark.medium
 def test_reading_ahead_gives_what_is_asked_for(tmp_path):
     """The helper guesses the next request from the last, which here keeps changing."""
     path, requests = tmp_path / "s.sst", ["u", "u", "v", "v", "", "u", "u"]

@@ -92,6 +92,7 @@ def test_a_killed_writer_is_lost_and_not_an_end(tmp_path, start):
     reader.close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["raise", "raise_inside"])
 @pytest.mark.parametrize("engine", ["sst", "bp5"])
 def test_a_python_error_in_the_writer_is_lost_and_not_an_end(tmp_path, start, how, engine):
@@ -127,6 +128,7 @@ def test_a_writer_that_stands_still_is_stalled_and_goes_on(tmp_path, start):
     reader.close()
 
 
+@pytest.mark.medium
 def test_b01_a_reader_whose_patience_ends_as_an_iteration_comes_does_not_crash(tmp_path, start):
     start("ticking", "sst", tmp_path / "s")
     pace_s = 0.05  # waited for by the engine itself, this takes the process down at once
@@ -140,6 +142,7 @@ def test_b01_a_reader_whose_patience_ends_as_an_iteration_comes_does_not_crash(t
     reader.close()
 
 
+@pytest.mark.medium
 def test_a_stale_contact_file_is_tried_again_until_the_writer_is_back(tmp_path, start):
     path = tmp_path / "s"
     dead = start("endless", "sst", path)
@@ -168,6 +171,7 @@ def test_a_suspended_writer_does_not_hang_the_open(tmp_path, start):
         streams.open_reader("sst", path, name="a", deadline_s=0.3)
 
 
+@pytest.mark.medium
 def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     path = tmp_path / "s"
     writer = start("endless", "sst", path, "variable_based", "0")
@@ -225,6 +229,7 @@ def test_two_readers_each_take_their_own_box(tmp_path, start):
     reader.close()
 
 
+@pytest.mark.medium
 def test_what_a_full_queue_discards_is_counted(tmp_path, start):
     writer = start(
         "ticking", "sst", tmp_path / "s", "variable_based", "1", "QueueFullPolicy=Discard"

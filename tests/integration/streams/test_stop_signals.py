@@ -63,6 +63,7 @@ def write_predictions(path):
             output.put({"u": np.zeros(4)})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("write", [write_queued, write_arrays, write_predictions])
 def test_the_helpers_of_a_writer_and_its_reader_survive(tmp_path, signalled, write):
     path = tmp_path / "s.sst"

@@ -78,5 +78,6 @@ def test_a_run_in_the_same_process_trains_as_on_a_file(tmp_path, in_thread, exec
     execute(tmp_path, RUN, in_thread, executor)
 
 
+@pytest.mark.medium
 def test_errors_reach_the_simulation_and_the_reader(tmp_path):
     execute(tmp_path, ERRORS)

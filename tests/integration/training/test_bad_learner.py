@@ -15,6 +15,7 @@ from learners.peers.in_process import InProcessTransport
 from learners.peers.transport import ExchangeFailed
 from learners.peers.worker import Worker
 from tests.support import gpu
+from tests.support.runs import use_single_steps
 from workflow.state.journal import read_journal
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
@@ -60,6 +61,7 @@ def garbled(sender, receiver, tensors):
     return [tensors[0] + receiver + 1, *tensors[1:]] if sender == 3 and tensors else tensors
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", [(), (MEDIAN,), (VOTES,)], ids=["mean", "median", "votes"])
 @pytest.mark.parametrize("fault", ["_backward", "step", no_route, garbled])
 def test_a_fault_that_returns_excludes_only_its_learner(
@@ -74,6 +76,7 @@ def test_a_fault_that_returns_excludes_only_its_learner(
         assert summary["weights_digest"] == undisturbed["weights_digest"]
 
 
+@pytest.mark.medium
 def test_one_broken_link_blames_nobody(wave_config, undisturbed, tmp_path, monkeypatch):
     def between_1_and_2(sender, receiver, tensors):
         return no_route(3 if {sender, receiver} == {1, 2} else 0, receiver, tensors)
@@ -86,6 +89,7 @@ def test_one_broken_link_blames_nobody(wave_config, undisturbed, tmp_path, monke
     assert summary["weights_digest"] == undisturbed["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_rule_that_needs_all_learners_tolerates_one_fault_less(
     wave_config, tmp_path, monkeypatch
 ):
@@ -96,6 +100,7 @@ def test_a_rule_that_needs_all_learners_tolerates_one_fault_less(
     assert summary["updates_skipped"] == 0
 
 
+@pytest.mark.medium
 def test_an_equivocator_is_excluded_after_more_disputes_than_faults(wave_config, tmp_path):
     attack = "{use: 'learners.attacks:Equivocate', attack: {use: 'learners.attacks:SignFlip'}}"
     settings = FIVE, VOTES, f"learners.attacks={{3: {attack}}}"
@@ -104,6 +109,7 @@ def test_an_equivocator_is_excluded_after_more_disputes_than_faults(wave_config,
     assert summary["suspects"]["learner-3"].count("learner-") == 3  # two faults are tolerated
 
 
+@pytest.mark.medium
 def test_a_learner_cannot_tell_whether_it_is_audited(wave_config, tmp_path, monkeypatch):
     train, seen = Worker.train, []
 
@@ -136,6 +142,7 @@ def test_a_learner_that_sets_the_pace_is_named(wave_config, tmp_path, monkeypatc
         return backward(self, *arguments)
 
     monkeypatch.setattr(TorchLearner, "_backward", slow)
+    use_single_steps(monkeypatch)  # it takes ten blocks
     summary = billow.run(wave_config, FIVE, out=tmp_path / "run", inline=True).summary
     assert [*summary["suspects"]] == ["learner-3"]
     assert "sets the pace" in summary["suspects"]["learner-3"]

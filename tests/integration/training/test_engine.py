@@ -83,6 +83,7 @@ def die_in_step_5(monkeypatch, method, name="learner-1"):
     monkeypatch.setattr(Worker, method, faulty)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("shared", "own", "plan"),
     [
@@ -130,6 +131,7 @@ def test_combined_options_keep_their_weights(peers, settings):
     peers(settings)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("settings", [[*MEDIAN, NAN], [*VOTES, f"learners.attacks={FLIP}"]])
 def test_the_driver_fetches_no_gradient(run_small, monkeypatch, settings):
     fetched, call = [], InlineExecutor.call
@@ -162,12 +164,14 @@ class OwnUpdates(TorchLearner):
         )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("learner", ["HalfSteps", "OwnUpdates"])
 def test_the_methods_of_a_subclass_are_used(peers, stepwise, learner):
     finished = peers([f"learners.use={__name__}:{learner}"])
     assert finished.summary["weights_digest"] != stepwise().summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_gradient_statistics_equal_those_of_one_reducer(peers, stepwise):
     expected = stepwise(FOUR).events("reduce/update")
     for ours, theirs in zip(peers([FOUR]).events("reduce/update"), expected, strict=True):
@@ -193,6 +197,7 @@ def test_a_death_within_a_block_changes_no_bit(peers, monkeypatch, shared, own, 
     assert [e["learner"] for e in finished.events("learner/lost")] == ["learner-1"]
 
 
+@pytest.mark.medium
 def test_a_death_repeats_no_finished_step_and_loses_no_loss(peers, stepwise, monkeypatch):
     die_in_step_5(monkeypatch, "_step")
     applied, step = [], TorchLearner.step
@@ -211,6 +216,7 @@ def test_a_death_repeats_no_finished_step_and_loses_no_loss(peers, stepwise, mon
     assert [e["value"] for e in finished.events("learner/loss")] == expected
 
 
+@pytest.mark.medium
 def test_a_block_copies_no_state(peers, stepwise, monkeypatch):
     stepwise(FOUR)
     copies, state = [], TorchLearner.state
@@ -219,6 +225,7 @@ def test_a_block_copies_no_state(peers, stepwise, monkeypatch):
     assert len(copies) == 3  # the initial state, the final weights and the final checkpoint
 
 
+@pytest.mark.medium
 def test_a_learner_that_missed_the_last_chunk_copies_a_peer(peers, monkeypatch):
     start, pending = InProcessTransport.start, [True]
     begin, steps = DirectAllReduce.begin, []
@@ -238,6 +245,7 @@ def test_a_learner_that_missed_the_last_chunk_copies_a_peer(peers, monkeypatch):
     assert finished.summary["restarts"] == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shared", [MEDIAN, VOTES])
 def test_a_corrupt_shard_is_rejected_and_its_learner_is_excluded(run_small, stepwise, shared):
     finished = run_small(*SHORT, *shared, f"reducer.attacks={FLIP}", inline=True)
@@ -275,6 +283,7 @@ def test_a_dispute_blames_neither_learner_and_separates_them(peers, monkeypatch,
     assert (finished.summary["suspects"], finished.summary["restarts"]) == ({}, 0)
 
 
+@pytest.mark.medium
 def test_an_outvoted_learner_is_excluded_and_blocks_grow_again(peers):
     finished = peers(VOTES, f"learners.attacks={FLIP}")
     assert [e["learner"] for e in finished.events("vote/excluded")] == ["learner-1"]
@@ -312,6 +321,7 @@ def test_an_aggregator_cannot_have_a_sound_gradient_left_out(run_small, monkeypa
     assert all("learner-0" in e["used"] for e in finished.events("reduce/update"))
 
 
+@pytest.mark.medium
 def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch):
     lost = _Raised(PayloadLost("its machine is gone"))
 
@@ -327,6 +337,7 @@ def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch
     assert finished.summary["ledger_closed"]
 
 
+@pytest.mark.medium
 def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
     def kill_shard(run):
         run.checkpointer.wait()
@@ -378,5 +389,6 @@ def test_options_that_do_not_combine_are_refused(run_small, settings, message):
         run_small(*settings, inline=True)
 
 
+@pytest.mark.medium
 def test_an_inline_run_needs_none_of_the_clusters_interfaces(peers):
     peers([FOUR], "cluster.interfaces=[absent0, absent1]")

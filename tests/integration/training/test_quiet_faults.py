@@ -94,6 +94,7 @@ def on_learner_0(*, lasting):
     return where
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lasting", [False, True], ids=["once", "lasting"])
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("fault", [corrupt, enlarge, overflow, spoil, spoil_loss])
@@ -110,6 +111,7 @@ def test_a_quiet_fault_names_its_learner_and_changes_no_checkpoint(
     assert losses[0] == losses[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", [enlarge, spoil])
 @pytest.mark.parametrize("settings", [("replay.micro_batches=1",), ()], ids=["alone", "large"])
 def test_a_gradient_is_checked_without_peers_and_in_the_direct_all_reduce(
@@ -129,6 +131,7 @@ def test_a_change_that_the_checksum_misses_reaches_no_checkpoint(run, monkeypatc
     assert ([*summary["suspects"]], summary["weights_agree"]) == (["learner-0"], True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", [enlarge, spoil])
 def test_a_fault_that_follows_the_data_blames_nobody(
     run, wave_config, tmp_path, monkeypatch, fault
@@ -141,6 +144,7 @@ def test_a_fault_that_follows_the_data_blames_nobody(
     assert result.summary["weights_digest"] == alone["weights_digest"]
 
 
+@pytest.mark.medium
 def test_frequent_bad_data_is_not_checked_each_time_but_hides_no_other_fault(run, monkeypatch):
     monkeypatch.setattr(soundness, "FALSE_ALARMS", 3)
     inject(monkeypatch, spoil, lambda _, batch: batch.part == 1)
@@ -150,6 +154,7 @@ def test_frequent_bad_data_is_not_checked_each_time_but_hides_no_other_fault(run
     assert [*result.summary["suspects"]] == ["learner-0"]
 
 
+@pytest.mark.medium
 def test_learners_that_never_agree_end_the_run_with_the_last_agreed_weights(
     run, clean, tmp_path, monkeypatch
 ):
@@ -163,6 +168,7 @@ def test_learners_that_never_agree_end_the_run_with_the_last_agreed_weights(
     assert "step-000003" in saved_digests(tmp_path / "run")
 
 
+@pytest.mark.medium
 def test_weights_that_change_just_before_a_checkpoint_are_not_saved(run, clean, monkeypatch):
     state, struck = TorchLearner.view_state, []
 
@@ -178,6 +184,7 @@ def test_weights_that_change_just_before_a_checkpoint_are_not_saved(run, clean, 
     assert result.summary["weights_digest"] == clean.summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_an_overflow_in_the_optimizer_costs_no_checkpoint_and_no_resume(
     run, wave_config, tmp_path, monkeypatch
 ):
@@ -194,6 +201,7 @@ def test_an_overflow_in_the_optimizer_costs_no_checkpoint_and_no_resume(
     assert resumed["weights_digest"] == whole["weights_digest"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("deterministic", [False, True])
 def test_a_lost_gpu_costs_its_share_and_no_sample(
     run, wave_config, tmp_path, monkeypatch, deterministic
@@ -245,6 +253,7 @@ def corrupt_once(optimizer):
         parameter.data += 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", [raise_once, corrupt_once])
 def test_a_stage_with_a_passing_fault_repeats_its_block(
     run, wave_config, tmp_path, monkeypatch, fault

@@ -15,6 +15,7 @@ SHORT = "source.producer.last_step=30"
 WEIGHTS = "reducer.sends=weights"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [1, 3])
 def test_however_many_take_the_step_the_weights_are_the_same(run_small, reference_run, count):
     learners = ("learners.count=3", "learners.checkpoint_every=3", SHORT)
@@ -50,6 +51,7 @@ def test_a_lost_one_costs_no_step_and_no_bit(run_small, reference_run, fault):
     assert struck.summary["updates_skipped"] == 0
 
 
+@pytest.mark.medium
 def test_machines_on_which_a_step_differs_have_equal_weights_and_vote(run_small):
     """As CPUs and GPUs: their gradients differ, and so would the weights after a step."""
     three = (
@@ -69,6 +71,7 @@ def test_machines_on_which_a_step_differs_have_equal_weights_and_vote(run_small)
     assert all(len(e["agreed"]) == 3 for e in together.events("vote/near"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("then", [WEIGHTS, "reducer.sends=update"])
 def test_a_run_that_was_stopped_goes_on_with_the_moments_that_it_had(run_small, tmp_path, then):
     shared = (WEIGHTS, "reducer.count=2")

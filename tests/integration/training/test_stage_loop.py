@@ -64,6 +64,7 @@ def killing(victims):
     return on_turn
 
 
+@pytest.mark.medium
 def test_sync_gives_the_checkpoint_and_validation_of_the_unsplit_run(tmp_path, unsplit):
     done = run_in(tmp_path, *STAGED, "learners.count=1", "replay.micro_batches=2", inline=True)
     assert digest(done.summary) == digest(unsplit.summary)

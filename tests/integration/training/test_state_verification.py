@@ -10,6 +10,7 @@ IMPOSTOR = "learners.use=tests.support.faulty_learners:Impostor"
 VOTES = ("replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("votes", [(), VOTES], ids=["plain", "votes"])
 def test_a_newcomer_takes_the_weights_of_most(run_small, votes):
     lost = []
@@ -26,6 +27,7 @@ def test_a_newcomer_takes_the_weights_of_most(run_small, votes):
     assert [e["learner"] for e in healed.events("learner/doubted")] == ["learner-0"]
 
 
+@pytest.mark.medium
 def test_what_the_dead_had_said_counts_where_only_a_liar_and_one_other_are_left(run_small):
     lost = []
 
@@ -44,6 +46,7 @@ def test_what_the_dead_had_said_counts_where_only_a_liar_and_one_other_are_left(
     assert healed.summary["restarts"] == 1, healed.explain()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sends", ["update", "weights"])
 def test_a_checkpoint_and_a_first_step_with_shares_have_the_weights_of_most(run_small, sends):
     wanted = ("learners.count=3", "limits.max_steps=12", f"reducer.sends={sends}")

@@ -65,6 +65,7 @@ def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(
     assert hostile.summary["ledger_closed"], hostile.summary["ledger"]["open"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("copies", "count"), [(1, 1), (3, 1), (1, 2), (3, 2)])
 def test_who_sends_another_gradient_than_it_voted_for_is_caught(
     run_small, reference_run, copies, count
@@ -83,6 +84,7 @@ def test_who_sends_another_gradient_than_it_voted_for_is_caught(
     assert len(forged.events("vote/deal")) == forged.summary["training_steps"] > 10
 
 
+@pytest.mark.medium
 def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, reference_run):
     def spoil(run):
         if run.training.steps == 3 and run.training.between_steps() and not spoilt:
@@ -100,6 +102,7 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, ref
     assert once.summary["restarts"] == 1
 
 
+@pytest.mark.medium
 def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_small, reference_run):
     clean = reference_run("replay.parts=1", SHORT)  # without votes
     impure = "learners.use=tests.support.faulty_learners:Impure"
@@ -110,6 +113,7 @@ def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_smal
     assert four.summary["restarts"] == 3
 
 
+@pytest.mark.medium
 def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
     run_small, reference_run, monkeypatch
 ):
@@ -183,6 +187,7 @@ def computed(finished):
     return len(finished.events("learner/loss")) / sum(len(deal["parts"]) for deal in deals)
 
 
+@pytest.mark.medium
 def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run, monkeypatch):
     monkeypatch.setattr(assignment.secrets, "token_hex", lambda *_: "ab" * 32)  # draws the audits
     three = ("learners.count=3", "replay.parts=3", SHORT)
@@ -197,6 +202,7 @@ def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run
     assert copies[0] < 3 == copies[-1]
 
 
+@pytest.mark.medium
 def test_unlike_machines_vote_within_a_tolerance_or_not_at_all(run_small):
     three = ("learners.count=3", "replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
     unlike = "learners.use=tests.support.faulty_learners:Unlike"
@@ -221,6 +227,7 @@ def test_within_a_tolerance_a_forger_is_found_and_not_who_voted_like_it(run_smal
     assert set(run.summary["suspects"]) == {"learner-1"}
 
 
+@pytest.mark.medium
 def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small):
     few = run_small(
         "learners.count=3",
@@ -289,6 +296,7 @@ def test_exact_votes_are_refused_at_once_if_gradients_do_not_repeat(run_small):
     assert "Set reducer.tolerance" in summary["reason"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("share", "attack"), [(1, ()), (0.3, ()), (1, (LIAR,)), (0.3, (LIAR,))])
 def test_differences_within_the_tolerance_exclude_no_honest_learner(run_small, share, attack):
     settings = (*noisy(share), *attack, "learners.count=4", "reducer.tolerance=1e-4")

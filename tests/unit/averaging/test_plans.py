@@ -92,6 +92,7 @@ def test_on_a_full_grid_the_mean_is_exact_and_no_two_meet_twice(sides):
     assert len(set(met)) == len(met)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("count", "groups"), [(16, 4), (12, 3), (9, 3)])
 def test_random_groups_leave_the_share_of_the_variance_that_they_should(count, groups):
     """(groups - 1) / (members - 1), within 4 standard errors; and the mean stays."""
@@ -117,6 +118,7 @@ def test_rounds_that_random_groups_take():
 # ---------------------------------------------------------------- a mesh with dead cells
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("rows", "columns", "hole", "found", "positions"),
     [
@@ -158,12 +160,14 @@ def checked(rows, columns, dead=frozenset()):
     return plan
 
 
+@pytest.mark.medium
 @given(st.integers(1, 6), st.integers(1, 6), st.data())
 def test_whatever_is_dead_the_largest_connected_part_has_a_plan(rows, columns, data):
     dead = data.draw(st.frozensets(st.integers(0, rows * columns - 1)))
     checked(rows, columns, dead)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("hole", [(1, 1), (2, 2)])
 def test_on_8_x_8_any_small_hole_has_a_quick_plan(hole):
     """A tree would take 3 times as long."""

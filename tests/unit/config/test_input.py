@@ -92,6 +92,7 @@ def doubling(pattern):
     return f"[&a0 {{x: 1}}, {', '.join(levels)}]"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("text", "says"),
     [
@@ -178,6 +179,7 @@ def test_current_folder_takes_precedence_over_config_folder(file, text, name):
         assert paths(file, text) == {str(folder / text)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["2026-01-01", "007", "1e4", "1.10", "no", "größe", "हिन्दी"])
 def test_stored_config_reads_back_from_another_folder(file, tmp_path, monkeypatch, name):
     config = load_config(file, f"name={name}", f"source={{contact: {tmp_path}/$$HOME/a.sst}}")

@@ -245,6 +245,7 @@ def test_the_schema_is_json_and_knows_every_section():
     assert schema["additionalProperties"] is False
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("*.yaml")), ids=lambda path: path.stem)
 def test_every_config_that_comes_with_billow_can_be_planned(path, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)  # data is found relative to the config

@@ -36,6 +36,7 @@ def test_an_unseen_workload_is_diagnosed(table):
     assert found["type macro-F1"] >= 0.9
 
 
+@pytest.mark.medium
 def test_saved_trees_predict_what_scikit_learn_does(few, tmp_path):
     rows = np.vstack([window.pair_features() for window in few[0]])
     labels = np.concatenate([label[w.pairs[:, 0]] for w, label in zip(*few, strict=True)])

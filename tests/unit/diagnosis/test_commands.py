@@ -53,6 +53,7 @@ def test_a_stored_classifier_loads(drill):
     assert incidents(drill, "--model", str(drill / "classifier.npz")) == injected(drill)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("backend", ["forest", pytest.param("rocknet", marks=pytest.mark.slow)])
 def test_a_classifier_learns_from_a_drill(drill, backend, monkeypatch):
     monkeypatch.setattr(table, "load_table", list)

@@ -20,6 +20,7 @@ def test_a_healthy_run_has_no_incident(hosts, delay_s, gradient_s):
     assert cluster.result.status == "no fault found"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("hosts", [3, 12])
 @pytest.mark.parametrize(
     ("fault", "expected"),
@@ -45,6 +46,7 @@ def test_a_fault_is_one_incident_within_five_seconds(hosts, fault, expected):
     assert not incident.ongoing
 
 
+@pytest.mark.medium
 def test_faults_from_the_start_are_found_and_never_become_normal():
     cluster = Cluster(6)
     found = cluster.run(130, delayed("n1"), learner(4, log_compute_s=4 * math.log(0.06)))
@@ -121,6 +123,7 @@ def stage(i, index, gradient_s, **values):
     return learner(i, stage=index, log_compute_s=4 * math.log(gradient_s), **values)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("hosts", [2, 4], ids=["one pipeline", "two pipelines"])
 @pytest.mark.parametrize(
     ("factors", "expected"),

@@ -92,6 +92,7 @@ def test_datagrams_without_the_secret_are_ignored():
         channel.close()
 
 
+@pytest.mark.medium
 def test_an_agent_sees_a_suspended_process_and_exits_when_told():
     collector = Collector("127.0.0.1")
     settings = {"host": "here", "address": "127.0.0.1", "interfaces": [], "parent": os.getpid()}

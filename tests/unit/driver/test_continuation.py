@@ -33,6 +33,7 @@ def refuse(*_):
     raise OSError(errno.ENOLCK, "No locks available")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("checkpoint", [True, False])
 def test_right_after_a_kill_elsewhere(go_on, tmp_path, reference_run, monkeypatch, checkpoint):
     expected, folder = reference_run(light=True).summary["weights_digest"], tmp_path / "run"
@@ -48,6 +49,7 @@ def test_right_after_a_kill_elsewhere(go_on, tmp_path, reference_run, monkeypatc
     assert run_file(folder / "attempt-1").exists() != checkpoint
 
 
+@pytest.mark.medium
 def test_a_finished_run_is_left_alone_and_a_missing_summary_is_written(go_on, tmp_path):
     digest = go_on("limits.max_steps=5")
     journal = run_file(tmp_path / "run").read_bytes()

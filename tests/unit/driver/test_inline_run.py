@@ -17,6 +17,7 @@ from workflow.training.planners.reports import skipped_step
 from workflow.types import Box, Key
 
 
+@pytest.mark.medium
 def test_two_inline_runs_with_one_seed_are_bit_equal(run_small):
     one, other = (run_small(inline=True, name=name) for name in ("one", "other"))
     assert one.summary["status"] == "ended", one.explain()
@@ -26,11 +27,13 @@ def test_two_inline_runs_with_one_seed_are_bit_equal(run_small):
     assert len(losses[0]) > 50
 
 
+@pytest.mark.medium
 def test_another_seed_gives_other_weights(run_small):
     one, other = run_small(inline=True, name="a"), run_small("seed=6", inline=True, name="b")
     assert one.summary["weights_digest"] != other.summary["weights_digest"]
 
 
+@pytest.mark.medium
 def test_a_learner_of_ones_own_that_cannot_stand_in_for_others_need_not(run_small):
     run = run_small("learners.use=tests.support.faulty_learners:Mortal", inline=True)
     assert run.summary["status"] == "ended", run.explain()
@@ -38,6 +41,7 @@ def test_a_learner_of_ones_own_that_cannot_stand_in_for_others_need_not(run_smal
     assert run.summary["restarts"] == 1
 
 
+@pytest.mark.medium
 def test_who_is_at_fault_is_named_and_not_in_whose_place_it_was(run_small):
     run = run_small("learners.use=tests.support.faulty_learners:Broken", inline=True)
     assert run.summary["status"] == "ended", run.explain()
@@ -49,6 +53,7 @@ def test_who_is_at_fault_is_named_and_not_in_whose_place_it_was(run_small):
     assert run.summary["updates_skipped"] == 0
 
 
+@pytest.mark.medium
 def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):
     def strike(run):
         if run.training.steps == 40 and "learner-1" in run.learners.members and not struck:
@@ -66,6 +71,7 @@ def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):
     assert set(run.summary["suspects"]) == {"learner-1"}
 
 
+@pytest.mark.medium
 def test_every_box_of_an_inline_run_is_accounted_for(run_small):
     finished = run_small("transforms.look_at_plasma=false", inline=True)
     summary, ledger = finished.summary, finished.summary["ledger"]
@@ -98,12 +104,14 @@ def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_sma
     assert summary["ledger"]["dropped"] >= 20
 
 
+@pytest.mark.medium
 def test_steps_after_the_end_train_from_replay(run_small):
     plain = run_small(inline=True, name="plain")
     more = run_small("limits.steps_after_end=15", inline=True, name="more")
     assert more.summary["training_steps"] == plain.summary["training_steps"] + 15
 
 
+@pytest.mark.medium
 def test_neither_preparing_far_ahead_nor_a_spill_changes_a_batch_that_losses_chose(run_small):
     by_loss = (
         "replay.reservoir=5",
@@ -121,6 +129,7 @@ def test_neither_preparing_far_ahead_nor_a_spill_changes_a_batch_that_losses_cho
     assert losses[0] == losses[1]
 
 
+@pytest.mark.medium
 def test_a_pace_that_follows_the_queue_is_written_down(run_small):
     """24 iterations are trained on, each with a sample for each part: 1 to 3 steps for each."""
     finished = run_small("replay.batches_per_sample={least: 1, most: 3}", inline=True)
@@ -132,12 +141,14 @@ def test_a_pace_that_follows_the_queue_is_written_down(run_small):
     assert finished.summary["training_steps"] >= pace[-1]["step"]
 
 
+@pytest.mark.medium
 def test_one_learner_alone_learns_the_same_way(run_small):
     finished = run_small("learners.count=1", inline=True)
     assert finished.summary["status"] == "ended"
     assert finished.summary["learners_alive"] == 1
 
 
+@pytest.mark.medium
 def test_a_liar_under_the_median_is_named_and_kept_out(run_small):
     finished = run_small(
         "learners.count=5",
@@ -154,6 +165,7 @@ def test_a_liar_under_the_median_is_named_and_kept_out(run_small):
     assert set(summary["suspects"]) == {"learner-3"}
 
 
+@pytest.mark.medium
 def test_a_learner_that_sends_nan_is_named_and_the_others_stay_equal(run_small):
     finished = run_small(
         "learners.count=3",
@@ -201,6 +213,7 @@ class FailsAfter:
             yield frames
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("good", [0, 12])
 def test_a_producer_whose_code_fails_is_lost_and_never_an_end(run_small, good):
     producer = f"{{use: '{__name__}:FailsAfter', good: {good}}}"
@@ -263,6 +276,7 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_s
     assert stopped.summary["ledger_closed"], stopped.explain()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [1, 2])
 def test_nobody_can_offer_in_the_name_of_another(run_small, count):
     rule = ("learners.count=3", "reducer.rule=median", f"reducer.count={count}")
@@ -279,6 +293,7 @@ def test_a_rule_gets_an_offer_of_each_learner_however_few_parts_there_are(run_sm
     assert run.summary["updates_skipped"] == 0, run.explain()
 
 
+@pytest.mark.medium
 def test_spectra_travel_with_the_particles_into_samples_and_normalisation(run_small, small_yaml):
     text = small_yaml.replace(
         "    momentum_prev: true\n",

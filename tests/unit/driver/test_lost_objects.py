@@ -59,6 +59,7 @@ def leaky(run_small, monkeypatch):
     return run
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("how", "which", "event"),
     [
@@ -81,6 +82,7 @@ def test_a_block_whose_input_is_lost_is_planned_again(leaky, monkeypatch, how, w
     assert [len(e["used"]) for e in run.events("reduce/update")] == [3] * 6
 
 
+@pytest.mark.medium
 def test_samples_that_are_lost_on_their_way_are_reported(leaky, monkeypatch):
     def lose_an_insertion(self, node, method, *arguments, **more):
         if method == "serve" and arguments[2:] and not self._gone:

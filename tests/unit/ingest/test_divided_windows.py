@@ -251,6 +251,7 @@ def added_singly(monkeypatch):
     return counts
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("small_is_large")
 @pytest.mark.parametrize("seed", range(28))
 def test_samples_drops_and_checkpoints_are_those_of_one_process(seed):
@@ -277,6 +278,7 @@ def test_samples_drops_and_checkpoints_are_those_of_one_process(seed):
     assert contents(windows.stages.state()()) == last
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("chain", CHAINS)
 def test_the_driver_opens_no_frame_of_growing_masked_fields_after_the_first(
     chain, added_singly, caplog
@@ -334,6 +336,7 @@ def test_one_box_can_cause_others_to_be_dropped(change):
     assert_same(windows, one_by_one(CHAINS[3], outputs, ())[0])
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("small_is_large")
 @pytest.mark.parametrize("large", [False, True])
 def test_killed_actors_cost_no_sample(large):

@@ -73,6 +73,7 @@ def test_total_is_distance_and_weighted_kl():
     assert torch.isclose(terms["total"], terms["distance"] + 0.5 * terms["kl"])
 
 
+@pytest.mark.medium
 def test_it_learns_more_than_the_best_cloud_that_is_the_same_for_all():
     torch.manual_seed(1)
     model = PointCloudVAE(encoder=(32, 64), points=64, device="cpu")

@@ -89,6 +89,7 @@ def workers(count, kind):
             one.roll_back(-1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("ranks", "kind"),
     [((0, 1, 2), TorchLearner), ((0, 0, 2, 0, 2), TorchLearner), ((0, 1, 2), Doubling)],

@@ -62,6 +62,7 @@ def test_a_learning_rate_follows_the_training_step_wherever_the_step_is_taken():
     assert late.apply(update(3, ones))["digest"] == one.apply(update(3, ones))["digest"]
 
 
+@pytest.mark.medium
 def test_a_run_with_one_is_repeatable_and_its_export_has_the_same_loss(run_small, tmp_path):
     runs = [run_small(OWN, inline=True, name=name) for name in ("a", "b")]
     digests = {run.summary["weights_digest"] for run in runs}
@@ -73,6 +74,7 @@ def test_a_run_with_one_is_repeatable_and_its_export_has_the_same_loss(run_small
     assert loss == pytest.approx(runs[0].summary["loss_last"])
 
 
+@pytest.mark.medium
 def test_a_frozen_layer_is_no_hindrance_where_reducers_take_the_step(run_small):
     sends = (OWN, "reducer.count=2", "reducer.sends=weights")
     whole = run_small(*sends, inline=True, name="whole")

@@ -58,6 +58,7 @@ def test_a_row_does_not_know_the_others(distance):
     assert torch.allclose(distance(a, b), alone, rtol=1e-5)
 
 
+@pytest.mark.medium
 def test_descending_the_gradient_brings_clouds_together(distance):
     a, b = clouds(1, 12, 2, seed=1), clouds(1, 12, 2, seed=2) + 3
     first = distance(a, b)

@@ -215,6 +215,7 @@ def judged(model, samples, **more):
     return found
 
 
+@pytest.mark.medium
 def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
     samples, again = (
         training(40, seed=1),
@@ -256,6 +257,7 @@ def test_an_autoencoder_alone_is_judged_by_what_it_decodes():
     assert all(np.isfinite(row["w1_x"]) for row in found.rows)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("features", "panels"), [(1, 1), (3, 3)])
 def test_plots_of_an_autoencoder_have_no_empty_panel(features, panels, tmp_path, monkeypatch):
     figures = []
@@ -269,6 +271,7 @@ def test_plots_of_an_autoencoder_have_no_empty_panel(features, panels, tmp_path,
         assert axes.patches or axes.collections or axes.images or has_lines
 
 
+@pytest.mark.medium
 def test_the_figure_and_the_latents_are_of_single_boxes(tmp_path, monkeypatch):
     figures = {}
     monkeypatch.setattr(

@@ -157,6 +157,7 @@ def test_wrong_pairs_are_read_from_the_rows_of_others():
     assert not np.array_equal(lie.values, learner().gradient(batch(1))[1].values)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=repr)
 def test_training_lowers_the_loss(optimizer):
     one = learner(optimizer=optimizer)
@@ -220,6 +221,7 @@ def test_a_clipped_update_moves_the_weights_by_no_more():
     assert np.isclose(np.sqrt(moved), 0.01, rtol=1e-3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=repr)
 @pytest.mark.parametrize("steps", [0, 5])
 def test_a_restored_learner_goes_on_bit_for_bit(optimizer, steps):

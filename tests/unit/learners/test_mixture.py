@@ -52,6 +52,7 @@ def test_the_distance_counts_the_points_below_each_level(generator, shift):
     torch.testing.assert_close(normal.distance(points, shift), expected)
 
 
+@pytest.mark.medium
 def test_two_beams_are_learned_with_their_weights(generator):
     def beams():
         share, lot = (torch.rand(8, n, 1, generator=generator) for n in (1, 128))
@@ -172,6 +173,7 @@ def planar(generator, folds, *, zero_rows):
     return model.draw(network, arrays, clouds=9, generator=generator)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("zero_rows", [0, 6, 8])
 def test_a_column_is_drawn_as_zero_only_if_it_always_is(zero_rows, generator):
     drawn = planar(generator, [0, 1, 2, 3] * 2, zero_rows=zero_rows)

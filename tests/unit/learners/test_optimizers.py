@@ -41,6 +41,7 @@ def test_steps_and_state_are_those_of_torch(name):
             assert all(torch.equal(mine.state[p][k], entries[k]) for k in entries)
 
 
+@pytest.mark.medium
 def test_a_learner_does_not_load_the_compiler_of_torch():
     code = """
 import sys, torch

@@ -92,6 +92,7 @@ FUSED = [optimizer(fused=True), optimizer("SGD", momentum=0.9, fused=True)]
 STRIDED = ["channels_last", "transposed"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "plugin"),
     [(k, None) for k in (*KINDS, "lazy")]

@@ -129,6 +129,7 @@ def own(name):
 SEQUENCE = [scheduler("LinearLR", total_iters=4), scheduler("CosineAnnealingLR", T_max=20)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("optimizer", "schedule", "repeated"),
     [

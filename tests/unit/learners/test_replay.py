@@ -63,6 +63,7 @@ def test_the_shard_fits_its_seam():
     assert typed.insert([])["seen"] == 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("runs", "now"), [(1500, 1), (400, 20)])
 def test_every_sample_ever_offered_is_equally_likely_to_be_kept(runs, now):
     offered, size = 24, 6  # the samples in the recent buffer have not been offered yet

@@ -136,6 +136,7 @@ def test_an_invertible_network_stays_invertible():
     assert (flow.inverse(y) - X).abs().max() < 1e-5
 
 
+@pytest.mark.medium
 def test_training_with_skipping_reduces_the_error_of_skipping():
     def error(rate):
         inner = {"use": "learners.supervised:Supervised", "network": {"use": f"{__name__}:stack"}}

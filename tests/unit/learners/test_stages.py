@@ -46,6 +46,7 @@ def assert_same(ours, theirs, tolerance=0.0):
         np.testing.assert_allclose(ours[name], theirs[name], tolerance, tolerance, err_msg=name)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
 def test_sync_equals_unsplit_training_also_when_rerouted(name):
     pipelines = Pipelines(MODELS[name], count=3, pipelines=2, parts=3)
@@ -53,12 +54,14 @@ def test_sync_equals_unsplit_training_also_when_rerouted(name):
     assert_same(pipelines.train(2, dead=[0, 4, 5]), unsplit(MODELS[name], MOMENTUM, 3, 3), 1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("layer", ["blocks.0.2", "blocks.1.3", "last"])
 def test_a_cut_inside_a_block_gives_the_same_bits(layer):
     model, adam = MODELS["Residual"], Adam(lr=0.01, weight_decay=0.1, parts={"last": 0.5})
     assert_same(Pipelines(model, adam, split_at=[layer]).train(3), unsplit(model, adam, 3))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("use", ["torch.optim:AdamW", "torch.optim:Adagrad"])
 def test_clipping_and_schedules_act_as_on_the_whole_model(use):
     optimizer = Scheduled(
@@ -101,6 +104,7 @@ def test_neither_blocks_nor_routes_change_the_result(schedule, parts):
     assert state["weights/blocks.0.1.num_batches_tracked"] == 6
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("schedule", ["stale", "greedy"])
 def test_training_continues_from_the_released_format(schedule):
     fresh, resumed = (Pipelines(supervised("linear"), schedule=schedule) for _ in range(2))
@@ -118,6 +122,7 @@ def test_only_the_overloaded_peer_defers_weight_gradients_into_its_bubbles():
     assert pipelines.reports[1].in_bubbles > 0
 
 
+@pytest.mark.medium
 def test_greedy_learns_without_backward_traffic_or_influence_of_later_stages():
     settings = {"parts": 1, "schedule": "greedy", "split_at": ["1"]}
     short, long = (

@@ -83,6 +83,7 @@ def from_the_start(folder):
     return overview
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("charts", [None, CHARTS_FORMAT])
 @pytest.mark.parametrize("seed", range(3))
 def test_snapshots_survive_any_sequence_of_rollbacks(tmp_path, journal, seed, charts):

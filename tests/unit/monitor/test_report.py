@@ -73,6 +73,7 @@ def test_markup_from_a_run_is_text_in_its_report(evil_run):
     assert "\x1b" not in html.partition("<h2>Config</h2>")[0]
 
 
+@pytest.mark.medium
 def test_every_chart_of_the_page_is_a_picture_whatever_its_names_are(evil_run, tmp_path):
     files = write_png(evil_run, tmp_path / "png")
     assert {file.name for file in files} >= {"learning-total.png", "physics-density.png"}

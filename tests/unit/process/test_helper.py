@@ -50,6 +50,7 @@ def test_a_call_that_times_out_ends_the_process(tmp_path):
     assert not is_alive(helper.pid)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("mode", ["attached", "detached"])
 def test_only_a_detached_helper_finishes_its_first_call_after_its_owner_died(tmp_path, mode):
     command = [sys.executable, "-c", OWNER, mode, tmp_path / "go"]

@@ -77,6 +77,7 @@ def test_momenta_are_those_of_the_stream_function(species, eps):
         assert not arrays[f"{species}/momentum/z"].any()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("eps", [0.01, 0.5, 0.9])
 def test_the_flow_has_no_divergence(eps):
     """From differences of fourth order of the compiled function, over one wavelength."""

@@ -290,6 +290,7 @@ def test_a_killed_rank_is_named_and_takes_the_others_with_it():
         next(run)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("period", [1, 10**6], ids=["waiting for a slot", "computing"])
 def test_a_killed_rank_takes_the_others_with_it_while_nobody_asks_for_an_output(period):
     run = endless(ranks=4, period=period).iterations(0, hosting=Hosting.PROCESSES)
@@ -300,6 +301,7 @@ def test_a_killed_rank_takes_the_others_with_it_while_nobody_asks_for_an_output(
         next(run)
 
 
+@pytest.mark.medium
 def test_a_frozen_rank_that_is_killed_while_the_parent_waits_is_noticed():
     run = endless().iterations(0, hosting=Hosting.PROCESSES)
     next(run)
@@ -312,6 +314,7 @@ def test_a_frozen_rank_that_is_killed_while_the_parent_waits_is_noticed():
     assert all(gone(pid) for pid in run.pids)
 
 
+@pytest.mark.medium
 def test_a_rank_that_dies_between_two_paced_outputs_is_noticed():
     run = endless(pace_s=3600.0).iterations(0, hosting=Hosting.PROCESSES)
     next(run)
@@ -372,6 +375,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("period", [1, 10**6], ids=["waiting for a slot", "computing"])
 def test_ranks_end_when_their_parent_is_killed(period):
     parent = subprocess.Popen(

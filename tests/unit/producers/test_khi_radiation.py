@@ -133,6 +133,7 @@ def test_the_defaults_are_those_of_the_artificial_scientist():
 # ---------------------------------------------------------------- layout
 
 
+@pytest.mark.medium
 def test_names_shapes_and_units_are_those_of_picongpu():
     config = small(particles_per_cell=25, ranks=2)
     series = config.series()
@@ -195,6 +196,7 @@ def by_hand(config, boxes, step):
     return np.array(made)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", Method)
 def test_the_amplitude_is_what_the_written_particles_radiate(method):
     config = small(

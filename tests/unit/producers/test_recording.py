@@ -136,6 +136,7 @@ def test_a_species_of_any_name_becomes_samples(recording):
         assert speed.mean() == pytest.approx(0.206, rel=0.02)  # gamma 1.021
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("fields", "steps"),
     [

@@ -156,6 +156,7 @@ for number in range(1000):
 """
 
 
+@pytest.mark.medium
 def test_whenever_the_writer_is_killed_only_whole_checkpoints_are_there(tmp_path, request):
     command = [sys.executable, "-c", WRITER, str(tmp_path)]
     subprocess.run(command, cwd=request.config.rootpath, check=True)

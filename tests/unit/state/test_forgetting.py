@@ -80,6 +80,7 @@ def test_the_matrix_goes_on_from_its_state():
         other.load_state({"matrix": one.state()["matrix"][:-4]})
 
 
+@pytest.mark.medium
 def test_a_run_tells_what_it_forgets_while_it_goes_on_and_at_its_end(run_small):
     finished = run_small("held_out.windows=3", "held_out.evaluate_every=4", inline=True)
     found = finished.summary["forgetting"]
@@ -108,6 +109,7 @@ def test_a_run_tells_what_it_forgets_while_it_goes_on_and_at_its_end(run_small):
     assert f"forgetting: backward transfer {found['backward_transfer']:+.3g} over 2" in words
 
 
+@pytest.mark.medium
 def test_exams_change_nothing_in_training(run_small):
     often = run_small("held_out.evaluate_every=1", inline=True, name="often")
     never = run_small("held_out.evaluate_every=100000", inline=True, name="never")

@@ -80,6 +80,7 @@ class Nodes(InlineExecutor):
         self.moved += [shard] * len(sources)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("evicts", [False, True])
 def test_files_stay_few_and_mostly_needed_and_frames_are_seldom_written_again(tmp_path, evicts):
     rng, held, written = np.random.default_rng(0), [], {}

@@ -124,6 +124,7 @@ def test_every_event_is_on_the_file_before_write_returns_even_for_kill_9(tmp_pat
     assert [e["value"] for e in read_journal(tmp_path)] == list(range(500))
 
 
+@pytest.mark.medium
 def test_held_events_are_written_in_time_though_who_said_them_says_no_more(tmp_path):
     code = (
         "import sys, os, signal, time\n"

@@ -149,6 +149,7 @@ def after_random_events(seed, *, resumes):
     return replace(balance, open=sorted(balance.open)), fates, len(ledger.entries)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_packing_and_resuming_change_no_outcome_total_or_discrepancy(seed, monkeypatch):
     expected = after_random_events(seed, resumes=False)
@@ -165,6 +166,7 @@ def long_ledger(count, boxes):
     return ledger
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("boxes", [1, 10_000])
 def test_an_old_entry_takes_less_than_half_a_byte_of_a_checkpoint(boxes):
     states = (LedgerTable().of(long_ledger(count, boxes)) for count in (10_240, 30_720))

@@ -42,6 +42,7 @@ class Follower:
         return self.values
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "names"),
     [
@@ -158,6 +159,7 @@ with h5py.File(sys.argv[1], "w") as file:
 """
 
 
+@pytest.mark.medium
 def test_a_slow_reader_finds_compressed_chunks_that_have_moved(tmp_path):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with subprocess.Popen([sys.executable, "-c", WRITER, tmp_path / "a.h5"], **pipes) as writer:

@@ -62,6 +62,7 @@ def kits(tmp_path_factory):
     return folder
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", REAL)
 def test_what_picongpu_wrote_is_the_same_in_the_archive_and_back_on_a_stream(
     picongpu, tmp_path, name

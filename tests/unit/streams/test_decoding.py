@@ -41,6 +41,7 @@ def values_of(path):
     return np.array([frame.arrays["u"] for frame in read_all(path, LAYOUT)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(21))
 @pytest.mark.filterwarnings("ignore")
 def test_a_folder_equals_what_xarray_reads_and_sorts(tmp_path, seed):

@@ -54,6 +54,7 @@ def save(kind, path, values, rng):
         group.create_array("data", data=values, chunks=chunks)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("kind", "seed"), list(itertools.product(SUFFIXES, range(8))))
 def test_samples_equal_numpy_for_any_order_of_axes(tmp_path, monkeypatch, kind, seed):
     rng = np.random.default_rng([seed, list(SUFFIXES).index(kind)])

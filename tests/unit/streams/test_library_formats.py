@@ -39,6 +39,7 @@ def write_grib(path, messages):
     return path
 
 
+@pytest.mark.medium
 def test_each_forecast_in_a_grib_file_is_a_trajectory(tmp_path):
     keys = [{"dataTime": start, "step": 6 * step} for start in (0, 1200) for step in range(6)]
     write_grib(tmp_path / "forecasts.grib2", zip(FIELDS, keys, strict=True))
@@ -49,6 +50,7 @@ def test_each_forecast_in_a_grib_file_is_a_trajectory(tmp_path):
     assert [file.name for file in tmp_path.iterdir()] == ["forecasts.grib2"]
 
 
+@pytest.mark.medium
 def test_a_series_of_grib_files_with_several_kinds_of_levels(tmp_path):
     for step, values in enumerate(FIELDS[:4]):
         two_metres = {"step": step, "paramId": 167}

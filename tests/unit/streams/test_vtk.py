@@ -83,6 +83,7 @@ def test_ghost_cells_are_left_out_and_higher_order_nodes_are_joined(tmp_path):
     assert (frames[0].particles["mesh"], parts_of(frames[0])) == (9, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("suffix", [".vti", ".vtr", ".vts", ".vtk"])
 @pytest.mark.parametrize("on", ["point_data", "cell_data"])
 def test_a_regular_grid_becomes_fields(tmp_path, suffix, on):
@@ -173,6 +174,7 @@ def test_the_elements_of_nek5000_form_one_graph(tmp_path):
     assert parts_of(frames[0]) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("decomposed", [False, True])
 def test_an_openfoam_case_has_its_cells_and_boundary_faces(tmp_path, decomposed):
     case = files.write_case(tmp_path)
@@ -214,6 +216,7 @@ def write_output(form, folder, index):
     return folder / f"out_{index}.{form}"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("form", ["case", "pvd", "vtu", "vtk"])
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_followed_solver_never_gives_half_an_output(tmp_path, form, crashes):

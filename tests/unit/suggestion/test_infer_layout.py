@@ -332,6 +332,7 @@ def read_inferred(path):
     return read_all(path, infer(path).layout)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("calendar", "days"), [("standard", 3), ("noleap", 2), ("360_day", 4), ("all_leap", 3)]
 )

@@ -39,6 +39,7 @@ def ugrid(element, cells, location, count):
     return {"m": ((), 0, topology), "a": ("node", X), "b": ("node", Y), "c": cells, **values}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("start", "transposed", "location"), list(product([0, 1], [False, True], ["node", "face"]))
 )

@@ -28,6 +28,7 @@ def inputs(path, config):
     return np.array([sample.arrays["input"] for sample in made if isinstance(sample, Sample)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("hours", "lost"),
     [

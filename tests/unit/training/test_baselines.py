@@ -78,6 +78,7 @@ def test_single_numbers_get_their_error_in_physical_units():
     assert result.baselines == pytest.approx({"mean": values.std()})
 
 
+@pytest.mark.medium
 def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
     from workflow.cli.final_block import print_summary
 

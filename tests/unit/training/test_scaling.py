@@ -11,6 +11,7 @@ MEAN = ("learners.count=3",)
 VOTES = ("learners.count=4", "reducer.redundancy=3", "replay.micro_batches=2")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("peers", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("settings", "least"), [(MEAN, 1), (VOTES, 3)], ids=["mean", "votes"])
 def test_shrinking_and_growing(run_small, reference_run, monkeypatch, peers, settings, least):

@@ -63,6 +63,7 @@ def test_a_budget_can_be_added_or_removed_on_resuming(rates):
     assert new.owed == old.owed > 0
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("inline", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_run_trains_less_and_loses_no_frame(run_small, request, inline):
     if not inline:

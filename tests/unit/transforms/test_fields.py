@@ -118,6 +118,7 @@ def test_interleaved_members_are_paired_with_themselves():
     assert windows(NextStep(records=("u",)), frames) == [(1, 2), (0, 3), (3, 5)]
 
 
+@pytest.mark.medium
 def test_many_members_leave_few_windows_and_evenly_spread_validation_samples():
     stage, held = NextStep(records=("u",)), HeldOutWindows(windows=4, keep=12, normaliser=None)
     for i, (pair, step, odd) in enumerate(np.ndindex(50, 10, 2)):

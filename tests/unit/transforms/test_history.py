@@ -73,6 +73,7 @@ LIGHT = """
   normaliser:"""
 
 
+@pytest.mark.medium
 def test_a_run_learns_how_particles_move_from_the_light_of_the_last_steps(run_small, small_yaml):
     finished = run_small(
         "source.record=true",

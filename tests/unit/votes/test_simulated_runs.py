@@ -56,6 +56,7 @@ def run(count, lying=(), conduct=None, *, seed=1, parts=2, copies=3, **more):
     )
 
 
+@pytest.mark.medium
 @settings(max_examples=60)
 @given(data=st.data(), copies=st.sampled_from([3, 5]), settle=st.booleans())
 def test_few_liars_change_no_bit_whatever_they_do_and_whoever_dies(data, copies, settle):
@@ -82,6 +83,7 @@ def test_few_liars_change_no_bit_whatever_they_do_and_whoever_dies(data, copies,
     assert set(voted.evidence.excluded) <= {names(count)[i] for i in lying}
 
 
+@pytest.mark.medium
 @settings(max_examples=30)
 @given(data=st.data(), count=st.integers(3, 11), settle=st.booleans())
 def test_nobody_honest_is_ever_excluded_while_liars_are_the_minority(data, count, settle):
@@ -130,6 +132,7 @@ def test_two_colluders_win_nothing_by_the_death_of_the_third():
     assert set(told["excluded"]) == {"learner-03", "learner-04"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["always", "sometimes", "when it wins"])
 def test_liars_are_named_and_nobody_else(how):
     """Two of 9: within 150 steps, for every seed; `python -m benchmarks.aggregation.votes` has more

@@ -65,6 +65,7 @@ def test_modules_keep_their_activations():
     assert spans == [[None], [(0, 3), (3, 6), (6, 7)]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{"quantize": "int4"}, {"tensor_train": 12}], ids=str)
 @pytest.mark.parametrize(("network", "inputs"), [("mlp", (64,)), ("Sequence", (2, 64))])
 def test_calibration_lowers_the_deviation_on_held_out_samples(network, inputs, options, tmp_path):
@@ -91,6 +92,7 @@ def test_ray_and_inline_give_the_same_weights(tmp_path):
     assert digests[0] == digests[1] != digests[2]
 
 
+@pytest.mark.medium
 def test_a_quantized_inversion_still_draws(tmp_path):
     case = Case({"use": "learners.inversion:SpectrumInversion"})
     loaded, _ = case.export(tmp_path / "m.safetensors", quantize="int8", calibration_steps=4)

@@ -91,6 +91,7 @@ def test_kappa_is_that_of_the_paper(rule, k, kappa):
     assert rule.kappa(k, 2) == pytest.approx(kappa, abs=0.005)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("attack", ATTACKS, ids=repr)
 @pytest.mark.parametrize(("k", "max_byzantine"), [(5, 1), (5, 2), (9, 2), (11, 5)])
 def test_no_lie_breaks_the_promise(attack, k, max_byzantine):

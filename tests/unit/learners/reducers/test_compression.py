@@ -68,6 +68,7 @@ def descend(compression, *, forget=False):
     return np.linalg.norm(weights - target)
 
 
+@pytest.mark.medium
 def test_with_a_twentieth_of_the_values_learning_goes_on_because_the_rest_comes_later():
     few = HardThreshold(density=0.05, refresh=20)
     whole = descend(HardThreshold(density=1.0))

@@ -309,12 +309,14 @@ def training(*, rule, attacks, steps, count=5):
         yield update
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rule", [mean, median], ids=repr)
 def test_honest_learners_are_never_accused(rule):
     updates = list(training(rule=rule, attacks={}, steps=120))
     assert all(update.suspects == {} for update in updates)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("rule", "scale"), [(median, 1.0), (mean, 3.0), (mean, 50.0)], ids=repr)
 def test_a_liar_is_named_and_nobody_else_whether_the_update_is_saved_or_turned(rule, scale):
     updates = list(training(rule=rule, attacks={2: SignFlip(scale=scale)}, steps=40))

@@ -1,0 +1,26 @@
+"""The short passes of `.ci/versions`, each in an environment that it builds with micromamba."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.unchanged import ROOT, git
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+
+OF_THIS_SESSION = ("PYTEST_", "PYTHONPATH", "RAY_")
+
+
+@pytest.mark.parametrize("name", ["oldest", "newest_python", "newest_torch"])
+def test_billow_works_with_other_versions(name, tmp_path):
+    files = git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard")
+    if files is None or not shutil.which("micromamba"):
+        pytest.skip("needs git and micromamba")
+    for file in files:  # an editable install writes to its checkout
+        if (ROOT / file).exists():
+            (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / file, tmp_path / file, follow_symlinks=False)
+    variables = {k: v for k, v in os.environ.items() if not k.startswith(OF_THIS_SESSION)}
+    assert subprocess.run([tmp_path / ".ci/versions", name], env=variables).returncode == 0
