@@ -1,5 +1,6 @@
 """The short passes of `.ci/versions`, each in an environment that it builds with micromamba."""
 
+import faulthandler
 import os
 import shutil
 import subprocess
@@ -18,6 +19,7 @@ def test_billow_works_with_other_versions(name, tmp_path):
     files = git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard")
     if files is None or not shutil.which("micromamba"):
         pytest.skip("needs git and micromamba")
+    faulthandler.cancel_dump_traceback_later()  # a pass may exceed the usual timeout
     for file in files:  # an editable install writes to its checkout
         if (ROOT / file).exists():
             (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)

@@ -10,7 +10,7 @@ from tests.support.durations import Suite
 MAKE_TEST_S = 6 * 60
 ALWAYS_S = 35 * 60  # for what runs even if nothing has changed
 CI_S = 45 * 60
-PLANNED_S = 40 * 60  # the rest of CI_S is for runs that are slower than recorded
+PLANNED_S = 38 * 60  # the rest of CI_S is for runs that are slower than recorded
 PART_S = 21 * 60  # leaves 9 minutes for the linters, the manual and processes that are not forks
 PROCESSES = 2
 

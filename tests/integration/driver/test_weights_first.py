@@ -15,7 +15,7 @@ from learners.learner import TorchLearner
 from learners.replay import Shard
 from tests.integration.driver.test_checkpoint_safety import fail_once, names
 from tests.support.large_frames import write_config
-from tests.support.runs import run_in
+from tests.support.runs import run_in, use_single_steps
 from workflow.cli import main
 from workflow.driver.checkpoints import resume
 from workflow.errors import CheckpointError, ClusterLost, NodeLost, QuorumError, StreamError
@@ -47,7 +47,9 @@ def whole(tmp_path_factory, text):
 @pytest.fixture(scope="module")
 def stopped_run(tmp_path_factory, text):
     place = tmp_path_factory.mktemp("stopped")
-    return run_in(place, "limits.max_steps=8", text=text, inline=True).folder
+    with pytest.MonkeyPatch.context() as patch:
+        use_single_steps(patch)  # so that the checkpoints have batches of later steps
+        return run_in(place, "limits.max_steps=8", text=text, inline=True).folder
 
 
 @pytest.fixture
@@ -244,6 +246,7 @@ def test_every_way_of_training_resumes_after_an_error(train, monkeypatch, settin
 
 @pytest.mark.medium
 def test_steps_that_a_live_stream_cannot_repeat_are_added(train, whole, monkeypatch):
+    use_single_steps(monkeypatch)
     fail_once(monkeypatch, Shard, "insert", RuntimeError, call=14)
     done = train()
     step = done.summary["checkpoint"]["step"]
