@@ -103,14 +103,15 @@ class ShardRequests:
                 losses={part: losses[part] for part in parts if part in losses},
                 separate=self.by_reference,
             )
+            own = [*work]  # see `_served`
             call = ShardCall(
                 method="serve",
                 arguments=[orders, request, *map(detached.concatenated, lists)],
                 payloads=len(parts) if request.separate else 1,
                 samples=sum(insertion.samples[group] for insertion in insertions),
                 steps=steps,
-                take=partial(self._served, work, parts),
-                lost=partial(self._not_served, work, parts),
+                take=partial(self._served, own, parts),
+                lost=partial(self._not_served, own, parts),
             )
             self._servers[group].call(call)
 
@@ -135,7 +136,7 @@ class ShardRequests:
 
     def _served(
         self,
-        work: Sequence[ShardWork],
+        work: list[ShardWork],
         parts: Sequence[int],
         served: Served,
         payloads: Sequence[Any],
@@ -155,6 +156,8 @@ class ShardRequests:
                     self.latest = draw
         for position, part, error in served.lost:
             self._not_served([work[position]], [part], error)
+        # The call stays in the server's log, where its draws would keep their batches alive.
+        work[:] = [item for item in work if isinstance(item, Insertion)]
 
     def _not_served(
         self, work: Sequence[ShardWork], parts: Sequence[int], error: BillowError
