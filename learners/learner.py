@@ -241,7 +241,7 @@ class TorchLearner(ValidatingReplica):
             arrays = self._attack.arrays(arrays)
         copies = None
         if isinstance(batch, PrefetchedBatch) and arrays is batch.arrays:
-            copies = batch.copies
+            arrays, copies = batch.take()
         where = f"batch of step {batch.step}"
         return self._tensors(arrays, where=where, copies=copies, step=batch.step)
 

@@ -4,14 +4,13 @@ A sample that leaves the recent buffer becomes a candidate for the reservoir. Ad
 and sampling are set by the policies in learners/replay_policies.py. By default, the reservoir is a
 uniform random subset of all candidates and is sampled uniformly.
 
-A shard copies small samples and builds their batches. Of large ones it keeps references, and serves
-recipes that the learner completes; see `workflow.stored`.
+A shard copies small samples, and keeps references to large ones; see `workflow.stored`. It serves
+both raw, in a recipe that the learner completes.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -31,7 +30,7 @@ from learners.protocols import (
 )
 from learners.replay_policies import Uniform
 from workflow import stored
-from workflow.context_arrays import TIME_STEP, context_of, is_context, statistics, with_parameters
+from workflow.context_arrays import context_of, is_context, with_parameters
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import BatchLoss, Normaliser
 from workflow.ragged import SHAPES, split
@@ -43,7 +42,6 @@ from workflow.types import Array, Batch, Key, Sample
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
-DEFERRED_BYTES = 2**18  # of a batch; a smaller one is normalised in less time than a call takes
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its samples
 
 
@@ -67,7 +65,7 @@ class Shard:
         digests: Whether to include the batch digest in each manifest.
         ragged: Whether samples may differ in size and type; see `workflow.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
-        defers: Whether large batches of copied samples are recipes too, which learners normalise.
+        defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
     """
 
     def __init__(
@@ -114,7 +112,7 @@ class Shard:
         self._fraction = replayed
         self._ragged = ragged
         self._sampler = sampler
-        self._defers = defers and not digests and normaliser is not None
+        self._defers = defers
         self._keep = keep
         self._draw = draw
         self._evict = evict
@@ -132,7 +130,6 @@ class Shard:
         self._taken = 0  # occupied reservoir positions
         self._free: list[int] = []  # slots that samples have left
         self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
-        self._raw: dict[str, Array] = {}  # reused buffers for samples before normalisation
         self._seen = 0  # samples inserted so far
         self._candidates = 0  # samples that have left the recent buffer
         self._ages_due = 0  # value of _seen at which the next age histogram is due
@@ -355,18 +352,9 @@ class Shard:
         rng = np.random.default_rng(np.random.SeedSequence([self._seed, self._part, step]))
         slots, from_now = self._choose_slots(rng)
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
-        names = self._names if len(slots) else ()
-        store = self._store
-        is_raw = self._sampler is None and self._stays_raw(len(slots))
-        if self._sampler is not None and store is not None and len(slots):
-            arrays = self._sampler(store.stacked(slots), moments, rng)
-        elif store is not None and (is_raw or isinstance(store, ReferenceStore)):
-            arrays = store.stacked(slots)
-        else:
-            arrays = {name: self._stacked(name, slots, moments) for name in names}
-            if arrays and store is not None and TIME_STEP in store.shapes:
-                arrays |= {name: store.take(name, slots) for name in context_of(store.shapes)}
-                arrays |= statistics(arrays, self._normaliser, moments)
+        arrays = self._store.stacked(slots) if self._store and len(slots) else {}
+        if arrays and self._sampler is not None:
+            arrays = self._sampler(arrays, moments, rng)
         keys = tuple(key for s in slots if (key := self._keys[s]) is not None)
         latent = np.random.SeedSequence([self._seed, self._part, step], spawn_key=(LATENT,))
         batch = Batch(
@@ -384,24 +372,17 @@ class Shard:
             "from_now": from_now,
             "bytes": sum(array.nbytes for array in arrays.values()),
         }
-        if is_raw:
+        if arrays and self._sampler is None:
             raw = RawSamples(arrays, self._normaliser, moments)
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
-            if not isinstance(store, ReferenceStore):
-                return manifest, recipe
-            if store.by_reference and not self._digests:
+            if self._by_reference() and not self._digests:
                 return manifest | {"by_reference": True}, recipe
+            if self._defers and not self._digests:
+                return manifest, recipe
             batch = recipe.gather()
         if self._digests:
             manifest["digest"] = batch.digest
         return manifest, batch
-
-    def _stays_raw(self, rows: int) -> bool:
-        """Return whether a batch of so many samples is made through a recipe."""
-        if not isinstance(self._store, SampleStore):
-            return self._store is not None
-        values = rows * sum(map(math.prod, self._store.shapes.values()))
-        return self._defers and 4 * values >= DEFERRED_BYTES
 
     def batches(
         self, first: int, moments: Mapping[str, Array], losses: Sequence[Sequence[BatchLoss]]
@@ -434,17 +415,6 @@ class Shard:
             expected = self._about["loss"][slots]
             expected = np.where(np.isnan(expected), loss, expected)
             self._about["loss"][slots] = expected + CREDIT * (loss - expected.mean())
-
-    def _stacked(self, name: str, slots: Array, moments: Mapping[str, Array]) -> Array:
-        """Return the normalised samples (batch, ...) in an array that is never reused."""
-        assert isinstance(self._store, SampleStore)
-        if self._normaliser is None:
-            return self._store.take(name, slots).astype(np.float32, copy=False)
-        raw = self._raw[name] = self._store.take(name, slots, self._raw.get(name))
-        stacked = self._normaliser.normalise(name, raw, moments)
-        if np.may_share_memory(stacked, raw):
-            stacked = stacked.copy()
-        return np.ascontiguousarray(stacked, dtype=np.float32)
 
     # ------------------------------------------------------------ contents and state
 

@@ -231,7 +231,7 @@ class ChannelNormaliser(RunningNormaliser):
 
 def _standardised(values: Array, mean: Float64, std: Float64) -> Array:
     centred = values - mean
-    centred /= std
+    centred *= 1 / std
     return centred
 
 

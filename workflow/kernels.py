@@ -6,22 +6,22 @@ from numba import njit, types
 from numba.extending import intrinsic
 
 BLOCK = 1024  # values that stay in the first-level cache between the loops of `scan`
-SOURCE = types.Array(types.float32, 2, "C", readonly=True)
+SOURCES = [types.Array(kind, 2, "C", readonly=True) for kind in (types.float32, types.float64)]
 SCALE = types.Array(types.float64, 1, "C", readonly=True)
-SIGNATURE = types.void(SOURCE, SCALE, SCALE, types.int64, types.float32[:, ::1])
+SIGNATURES = [types.void(one, SCALE, SCALE, types.int64, types.float32[:, ::1]) for one in SOURCES]
 
 
-@njit(SIGNATURE, nogil=True, cache=True, error_model="numpy")
+@njit(SIGNATURES, nogil=True, cache=True, error_model="numpy")
 def standardise(source, mean, std, first, out):
-    """Write (source - mean) / std, computed in float64, to the rows of `out` from `first` on.
+    """Write (source - mean) * (1 / std), in float64, to the rows of `out` from `first` on.
 
     Row i of `out` (rows times channels, cells) belongs to channel i modulo `len(mean)`.
     """
     for i in range(len(source)):
         channel = (first + i) % len(mean)
-        centre, spread, values, row = mean[channel], std[channel], source[i], out[first + i]
+        centre, factor, values, row = mean[channel], 1 / std[channel], source[i], out[first + i]
         for j in range(len(values)):
-            row[j] = (values[j] - centre) / spread
+            row[j] = (values[j] - centre) * factor
 
 
 @intrinsic

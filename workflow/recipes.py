@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -15,6 +18,12 @@ from workflow.context_arrays import context_of, statistics, without_context
 from workflow.protocols import Normaliser
 from workflow.transform_abilities import HasScale, NormalisesByChannel, supports
 from workflow.types import Array, Batch
+
+KERNEL_VALUES = 2**18  # in an array, from which it pays to load the compiled loop
+THREAD_BYTES = 2**23  # of an array, for each thread that fills it
+MAX_THREADS = min(4, os.cpu_count() or 1)
+
+Scale = tuple[Array, Array]  # the mean and the standard deviation, float64, shaped to broadcast
 
 
 class Deferred(ABC):
@@ -74,17 +83,20 @@ class RawSamples:
         values = stored.fetch(stored.pieces_in(self.arrays[name] for name in out))
         for name, buffer in out.items():
             array: Any = self.arrays[name]
-            if not isinstance(array, stored.StoredArray):
+            if stored.is_stored(array):
+                parts = [values[piece.id].reshape(-1) for piece in array.pieces]
+            elif array.size >= KERNEL_VALUES:
+                parts = [array.reshape(-1)]
+            else:
                 buffer[...] = self._normalised(name, array)
                 continue
-            parts = [values[piece.id].reshape(-1) for piece in array.pieces]
-            if by_channel(self.normaliser, name, array.ndim - 1):
-                self._scale_channels(name, parts, buffer)
+            scale = self.scale(name)
+            if self.normaliser is None or (scale and buffer.dtype == np.float32):
+                _fill(buffer, parts, scale)
                 continue
             raw = buffer if buffer.dtype == array.dtype else np.empty(array.shape, array.dtype)
-            np.concatenate(parts, out=raw.reshape(-1))
-            if self.normaliser is not None or raw is not buffer:
-                buffer[...] = self._normalised(name, np.asarray(raw))
+            _fill(raw, parts, None)
+            buffer[...] = self._normalised(name, np.asarray(raw))
         context = context_of(self.arrays)
         if context:
             return out | context | statistics(self.arrays, self.normaliser, self.moments)
@@ -103,31 +115,43 @@ class RawSamples:
         ]
         return np.concatenate(scaled)
 
-    def _scale_channels(self, name: str, parts: Sequence[Array], out: Array) -> None:
-        """Copy and normalise in one pass, with the same bits as the normaliser.
-
-        Args:
-            name: The array's name.
-            parts: Its values, as flat pieces that each consist of whole channels.
-            out: Receives the result, (samples, channels, *grid).
-        """
-        kernels = scans.kernels()
+    def scale(self, name: str) -> Scale | None:
+        """Return an array's scale, if it is normalised by channel as (values - mean) / std."""
+        array = self.arrays[name]
+        if not by_channel(self.normaliser, name, array.ndim - 1):
+            return None
         assert supports(self.normaliser, HasScale), "a normaliser with by_channel needs scale"
-        mean, std = self.normaliser.scale(name, out, self.moments)
-        cells = math.prod(out.shape[out.ndim - mean.ndim + 1 :])
-        mean = mean.ravel()
-        std = std.ravel()
-        channels = np.asarray(out).reshape(-1, cells)  # of all samples, one after the other
-        first = 0
-        for part in parts:
-            source = part.reshape(-1, cells)
-            if source.dtype == np.float32:
-                kernels.standardise(source, mean, std, first, channels)
-            else:
-                for i, values in enumerate(source, first):
-                    channel = i % len(mean)
-                    channels[i] = (values - mean[channel]) / std[channel]
-            first += len(source)
+        return self.normaliser.scale(name, np.broadcast_to(0.0, array.shape), self.moments)
+
+
+def _fill(out: Array, parts: Sequence[Array], scale: Scale | None) -> None:
+    """Copy and normalise in one pass, with the same bits as the normaliser.
+
+    Args:
+        out: Receives the result, (samples, ...).
+        parts: Its values, as flat pieces. With a `scale`, each consists of whole channels.
+        scale: See `RawSamples.scale`.
+    """
+    kernels: Any = scale and scans.kernels()
+    flat = np.asarray(out).reshape(-1)
+    waiting = iter([*zip(accumulate(map(len, parts), initial=0), parts, strict=False)])
+
+    def work() -> None:
+        for start, part in waiting:
+            if scale is None:
+                flat[start : start + len(part)] = part
+                continue
+            mean, std = scale
+            cells = math.prod(out.shape[out.ndim - mean.ndim + 1 :])
+            source, channels = part.reshape(-1, cells), flat.reshape(-1, cells)
+            kernels.standardise(source, mean.ravel(), std.ravel(), start // cells, channels)
+
+    count = min(out.nbytes // THREAD_BYTES, len(parts), MAX_THREADS)
+    with ThreadPoolExecutor(MAX_THREADS) as threads:
+        helpers = [threads.submit(work) for _ in range(count - 1)]
+        work()
+    for helper in helpers:
+        helper.result()
 
 
 @dataclass(frozen=True)
@@ -151,6 +175,11 @@ class BatchRecipe(Deferred):
 
     def apply(self, method: Callable[[Any], Any]) -> Any:
         return method(self.gather())
+
+
+def arrays_of(item: Batch | BatchRecipe) -> Mapping[str, Array]:
+    """Return the arrays (samples, ...) of a batch, or the raw ones of a recipe."""
+    return item.samples.arrays if isinstance(item, BatchRecipe) else item.arrays
 
 
 class LazyWindows(Mapping[str, dict[str, Array]]):

@@ -1,7 +1,7 @@
 """Turn what replay sends to a learner into batches of arrays.
 
-Small samples arrive as a finished `Batch`. Large ones arrive as a `BatchRecipe`, which lists stored
-frames for the learner to gather and normalise.
+Samples arrive raw, as a `BatchRecipe`, and the learner normalises them on its device. A finished
+`Batch` comes from a user's replay shard, from a sampler, and with votes.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -12,12 +12,14 @@ from typing import Any
 import numpy as np
 import torch
 
-from learners.data.prefetch import arrays_of, prefetcher
+from learners.data.prefetch import has_nan, prefetcher
 from workflow.ragged import is_ragged
-from workflow.recipes import BatchRecipe, RawSamples
-from workflow.stored import count_non_finite
+from workflow.recipes import BatchRecipe, RawSamples, arrays_of
+from workflow.stored import any_stored
 from workflow.types import Array, Batch
+from workflow.utils.processes import run_in_background
 
+MIN_AHEAD_BYTES = 2**18  # a smaller batch is prepared in less time than a thread takes to wake
 MAX_AHEAD_BYTES = 2**28  # on the CPU, preparing a larger batch early is not worth its memory
 
 
@@ -56,13 +58,15 @@ def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterat
         PayloadLost: A frame was lost with its machine.
     """
     gpu = device if device is not None and device.type == "cuda" else None
-    has_recipes = any(isinstance(item, BatchRecipe) for item in items)
-    if not items or (gpu is None and not has_recipes):
-        yield from items
+    first = arrays_of(items[0]) if items else {}
+    size_bytes = sum(array.nbytes for array in first.values())
+    is_quick = gpu is None and size_bytes < MIN_AHEAD_BYTES and not any_stored(first)
+    if is_quick or not items:
+        yield from (item.gather() if isinstance(item, BatchRecipe) else item for item in items)
         return
-    with ThreadPoolExecutor(max_workers=1) as thread:
+    with ThreadPoolExecutor(max_workers=1, initializer=run_in_background) as thread:
         # No variable refers to a yielded batch, so its memory is free once the caller releases it.
-        if gpu is None and sum(a.nbytes for a in arrays_of(items[0]).values()) > MAX_AHEAD_BYTES:
+        if gpu is None and size_bytes > MAX_AHEAD_BYTES:
             yield from (_submit(thread, item, None).result() for item in items)
             return
         pending = [_submit(thread, items[0], gpu)]
@@ -84,8 +88,14 @@ def _submit(
     buffers: dict[str, Any] = item.samples.buffers(GatheredArray)
     for name, buffer in buffers.items():
         buffer.restore = partial(_restore, item.samples, name)
-        buffer.finite = not count_non_finite(item.samples.arrays[name])
-    return thread.submit(item.gather, buffers)
+    return thread.submit(_gather, item, buffers)
+
+
+def _gather(recipe: BatchRecipe, buffers: dict[str, Any]) -> Batch:
+    batch = recipe.gather(buffers)
+    for name, buffer in buffers.items():
+        buffer.finite = not has_nan(recipe.samples.arrays[name], buffer)
+    return batch
 
 
 def _restore(samples: RawSamples, name: str, buffer: Array) -> None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from learners import replay
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
 from workflow.averaging import step_table
@@ -154,11 +153,11 @@ def test_a_learner_decodes_only_its_own_micro_batches_and_copies_no_large_one():
 
 
 @pytest.mark.medium
-def test_learners_normalise_large_batches_to_the_same_weights(tmp_path, monkeypatch):
-    plain, _ = run(schedule(4), tmp_path / "plain")
-    gathered, gather = [], BatchRecipe.gather
-    monkeypatch.setattr(replay, "DEFERRED_BYTES", 1)
-    monkeypatch.setattr(BatchRecipe, "gather", lambda *a: gathered.append(a) or gather(*a))
-    deferred, _ = run(schedule(4), tmp_path / "deferred")
-    assert len(gathered) >= 4 * deferred["training_steps"]
-    assert deferred["weights_digest"] == plain["weights_digest"]
+def test_learners_normalise_to_the_weights_of_finished_batches(tmp_path, monkeypatch):
+    served, add = set(), Batches.add
+    monkeypatch.setattr(Batches, "add", lambda *a: served.add(type(a[-1])) or add(*a))
+    raw, _ = run(schedule(4), tmp_path / "raw")
+    assert served == {BatchRecipe}
+    monkeypatch.setattr(Batches, "add", lambda *a: add(*a[:-1], a[-1].gather()))
+    finished, _ = run(schedule(4), tmp_path / "finished")
+    assert raw["weights_digest"] == finished["weights_digest"]

@@ -137,15 +137,10 @@ class ActorFactory:
         """Start the server of the replay shard with this name."""
         parts = self.groups.members[self.groups.group_of[actor_index(name)]]
         arguments = {part: self._shard_arguments(part) for part in parts}
-        if len(parts) > 1 and not self.inline:
-            arguments = {part: self._for_shared_process(own) for part, own in arguments.items()}
-        server = {"make": self._plan.shard, "arguments": arguments}
+        if len(parts) > 1 and not self.inline:  # each shard gets its own policies
+            arguments = {part: copy.deepcopy(own) for part, own in arguments.items()}
+        server = {"make": self._plan.shard, "arguments": arguments, "remote": not self.inline}
         return self._executor.start(name, "shard", ShardServer, server)
-
-    def _for_shared_process(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Give a shard its own policies, and keep it from using up the process's one core."""
-        is_built_in = self._plan.shard is plugins.load(SHARD, "replay.use")
-        return copy.deepcopy(dict(arguments)) | ({"defers": True} if is_built_in else {})
 
     def _shard_arguments(self, part: int) -> dict[str, Any]:
         replay = self._config.replay
@@ -164,6 +159,8 @@ class ActorFactory:
             "normaliser": self._plan.normaliser,
             "arrays": tuple(self._plan.model.needs()),
         }
+        if self._plan.shard is plugins.load(SHARD, "replay.use"):
+            arguments["defers"] = True
         if self._config.reducer.votes:
             arguments["digests"] = True
         if chains.is_ragged(self._plan.chain):

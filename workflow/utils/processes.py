@@ -114,3 +114,9 @@ def kill_tree(pid: int) -> None:
 def is_suspended(pid: int) -> bool:
     """Return whether a process is stopped or in uninterruptible I/O."""
     return state_code(pid) in ("T", "D")
+
+
+def run_in_background() -> None:
+    """Keep this thread from preempting others when it wakes. Its share of the CPU is unchanged."""
+    with suppress(AttributeError, OSError):  # only Linux has this policy
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -13,6 +13,7 @@ from learners.optimizers import SGD, Adam
 from tests.integration.gpu.cases import Group, batch, supervised
 from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
+from transforms.channel_normaliser import ChannelNormaliser
 from workflow import stored
 from workflow.driver.planning.adapters import learner_options
 from workflow.recipes import BatchRecipe, RawSamples
@@ -101,6 +102,25 @@ def test_a_prefetched_batch_can_be_computed_again_after_the_next(describe):
         for one, gradient in zip(prefetched, expected, strict=True):
             assert torch.equal(gpu.backward(one)[1].cpu(), gradient)
         assert bool(counts["to_gpu"]) == copied
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_raw_samples_get_the_same_bits_on_the_gpu_as_on_the_cpu(monkeypatch, dtype):
+    one = example()
+    raw = {name: 300 + 7 * array.astype(dtype) for name, array in one.arrays.items()}
+    raw["input"][0, 0, 0] = np.nan
+    known = {"count": np.array(3), "mean": np.array([301.1, 299.3]), "m2": np.array([50.0, 70.0])}
+    moments = {f"{name}/{key}": value for name in raw for key, value in known.items()}
+    recipe = BatchRecipe(replace(one, arrays={}), RawSamples(raw, ChannelNormaliser(), moments))
+    gpu, expected = learner(), learner(device="cpu").backward(recipe.gather())[1]
+    gpu.prepare(one.arrays)
+    with monkeypatch.context() as patch:
+        if dtype == np.float32:
+            patch.delattr("transforms.channel_normaliser._in_blocks")
+        (sent,) = gathered([recipe], GPU)
+        assert torch.equal(gpu.backward(sent)[1].cpu(), expected)
+    assert torch.equal(gpu.backward(sent)[1].cpu(), expected)
+    assert sent.digest == recipe.gather().digest
 
 
 def test_a_batch_that_was_changed_does_not_use_the_earlier_copy():

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pickle
 from typing import Any, NamedTuple
 
-from workflow.recipes import BatchRecipe
+import cloudpickle
+
+from workflow.recipes import BatchRecipe, arrays_of
 from workflow.stored import any_stored
 from workflow.types import Batch
 
@@ -30,7 +32,7 @@ class Batches:
         """Enter a micro-batch."""
         self._by_shard.setdefault(part, {})
         self._of(part)[step] = batch
-        self._has_references |= not isinstance(batch, Batch) or any_stored(batch.arrays)
+        self._has_references |= any_stored(arrays_of(batch))
 
     def __getitem__(self, key: tuple[int | range, int]) -> Any:
         """Return a shard's micro-batch for a step, or a list of those for a range of steps."""
@@ -63,4 +65,4 @@ def _encode(value: Any) -> _Encoded:
             buffers.append(buffer)
         return is_small
 
-    return _Encoded(pickle.dumps(value, protocol=5, buffer_callback=is_copied), buffers)
+    return _Encoded(cloudpickle.dumps(value, protocol=5, buffer_callback=is_copied), buffers)

@@ -17,9 +17,11 @@ from workflow.ingest.detached import attached
 from workflow.protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
 from workflow.stored import Source
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
 from workflow.utils.prefixes import with_prefixes
+from workflow.utils.processes import run_in_background
 
 
 @dataclass
@@ -224,11 +226,18 @@ class ShardServer:
     Args:
         make: The shards' class.
         arguments: The keyword arguments of each shard, by index.
+        remote: Whether it has a process of its own.
     """
 
     def __init__(
-        self, make: Callable[..., Any], arguments: Mapping[int, Mapping[str, Any]]
+        self,
+        make: Callable[..., Any],
+        arguments: Mapping[int, Mapping[str, Any]],
+        remote: bool = False,
     ) -> None:
+        if remote:
+            keep_freed_memory()  # page faults for each batch take longer than copying it
+            run_in_background()
         self.shards = {part: make(**own) for part, own in arguments.items()}
         self._held = dict.fromkeys(self.shards, 0)  # samples, by shard
         self._period: int | None = None
