@@ -13,6 +13,7 @@ import statistics
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import mock
@@ -21,10 +22,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.common.rows import row, show
+from benchmarks.common.rows import row, show, timed
 from benchmarks.pipeline import many_learners
+from benchmarks.training.one_gpu import TENSORS, Waiting
 from learners.learner import TorchLearner
-from learners.optimizers import SGD
+from learners.optimizers import Adam
 from learners.peers import worker
 from learners.peers.collective import MEASURE_EVERY
 from learners.peers.distributed import GlooTransport
@@ -35,7 +37,7 @@ from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
-STEPS = 20  # fewer than `MEASURE_EVERY`, so that none is checked
+STEPS = 20  # fewer than `MEASURE_EVERY`, so that only the group's first is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
 # The model's assumptions: A100s, four to a node, each with a network card of 25 GB/s.
@@ -52,7 +54,6 @@ DDP_LAST_BUCKET = 1 / 16  # of the gradient: 25 MB
 class Counts(NamedTuple):
     calls: float  # per step
     buckets: int
-    host_ms: float  # from the end of the backward pass to the optimizer
     before: float  # share of the gradient under way just before 90 % of it is computed
     after: float  # the same with the tensor that passes 90 %
     exposed: float  # the share that leaves after the last gradient has been computed
@@ -85,7 +86,7 @@ class EqualPeers:
 @contextmanager
 def rank_of(size: int, model: Model, backend: EqualPeers) -> Iterator[tuple[worker.Worker, int]]:
     """Yield a connected learner, and its number of buckets."""
-    learner = TorchLearner(name="0", model=model, optimizer=SGD(lr=1e-6), seed=0)
+    learner = TorchLearner(name="0", model=model, optimizer=Adam(lr=1e-6), seed=0)
     rank = worker.Worker(
         learner, name="0", aggregation=worker.Aggregation(rule=Mean(), gradients=size)
     )
@@ -110,11 +111,31 @@ def batch(step: int) -> Batch:
     return Batch(step=step, part=0, seed=step, arrays=arrays, sample_keys=(), from_now=0)
 
 
+def block_of(steps: range, ranks: int) -> Block:
+    inputs = [Contribution(str(rank), rank, (rank,)) for rank in range(ranks)]
+    roles: dict[str, Any] = {"aggregators": (), "replicas": 1, "timeout_s": 60, "hashed": False}
+    return Block(number=steps.start, steps=dict.fromkeys(steps, inputs), checks=CHECKS, **roles)
+
+
+def host_ms(ranks: int) -> float:
+    """Return the host's work in a step beyond the passes, for a network of many tiny tensors."""
+    model, steps = Model(partial(Waiting, 0.0)), range(1, 1 + STEPS)
+    with rank_of(ranks, model, EqualPeers(ranks, lambda values: None)) as (rank, _):
+        report = rank.train(block_of(steps, ranks), [*map(batch, steps)])
+    network, arrays = model.build(), {"x": torch.tensor(batch(0).arrays["x"])}
+
+    def passes() -> None:
+        network.zero_grad()
+        torch.autograd.backward(model.losses(network, arrays)["total"])
+
+    step_s = np.median(np.diff([step.ended_s for step in report.steps]))
+    return 1e3 * float(step_s - statistics.median(timed(passes) for _ in steps))
+
+
 def count(build: Callable[[], nn.Module], ranks: int) -> Counts:
     """Take ordinary steps as one of so many ranks."""
     progress = [0]  # the values computed after each tensor of the current step
     sums: list[tuple[int, int]] = []  # the values computed so far, and those in the sum
-    inputs = [Contribution(str(rank), rank, (rank,)) for rank in range(ranks)]
 
     def on_call(values: Tensor) -> None:
         sums.append((progress[-1], len(values)))
@@ -129,32 +150,23 @@ def count(build: Callable[[], nn.Module], ranks: int) -> Counts:
         return network
 
     with rank_of(ranks, Model(hooked), EqualPeers(ranks, on_call)) as (rank, buckets):
-        calls, host_s = 0, []
+        calls = 0
         for step in range(1, 1 + STEPS):
             del progress[1:]
             sums.clear()
-            block = Block(
-                number=step,
-                steps={step: inputs},
-                aggregators=(),
-                replicas=1,
-                timeout_s=60,
-                checks=CHECKS,
-            )
-            report = rank.train(block, [batch(step)])
+            report = rank.train(block_of(range(step, step + 1), ranks), [batch(step)])
             assert report.fault is None, report.fault
             calls += len(sums)
-            host_s.append(report.steps[0].busy_s)
     total = progress[-1]
     passing = min(done for done in progress if done >= 0.9 * total)
     before = sum(size for done, size in sums[:buckets] if done < passing) / total
     after = sum(size for done, size in sums[:buckets] if done <= passing) / total
     exposed = sum(size for done, size in sums[:buckets] if done == total) / total
-    return Counts(calls / STEPS, buckets, 1e3 * statistics.median(host_s), before, after, exposed)
+    return Counts(calls / STEPS, buckets, before, after, exposed)
 
 
-def estimate(counts: Counts, ranks: int, compute_ms: float) -> tuple[float, float]:
-    """Return the milliseconds per step of Billow and of DDP, given those of the two passes."""
+def estimate(counts: Counts, ranks: int, compute_ms: float, own_ms: float) -> tuple[float, float]:
+    """Return the milliseconds per step of Billow and of DDP, given the passes and `host_ms`."""
     latency_ms, pass_ms = LATENCY_MS * np.log2(ranks), 1e3 * GRADIENT_GB / MEMORY_GB_PER_S
     sum_ms = 1e3 * 2 * (ranks - 1) / ranks * GRADIENT_GB / RING_GB_PER_S
     backward_ms = 2 / 3 * compute_ms
@@ -162,13 +174,13 @@ def estimate(counts: Counts, ranks: int, compute_ms: float) -> tuple[float, floa
     def exposed_ms(last: float) -> float:
         return max(last * sum_ms, sum_ms - backward_ms) + latency_ms
 
-    # Both copy the gradient once, which reads and writes it, and divide it.
-    shared_ms = compute_ms + 4 * pass_ms + OPTIMIZER_MS
+    # Both divide the gradient as they copy it, which reads and writes it once.
+    shared_ms = compute_ms + 2 * pass_ms + OPTIMIZER_MS
     ddp_ms = shared_ms + exposed_ms(DDP_LAST_BUCKET)
-    # The tail and the confirmation, two norms and the checksum, and the host's work meanwhile.
-    confirming_ms = 2 * (latency_ms + LAUNCH_MS) + 3 * pass_ms + counts.host_ms
+    # Billow's host waits for the GPU, so none of its work counts as hidden. All of DDP's does.
+    confirming_ms = latency_ms + LAUNCH_MS + pass_ms + own_ms
     step_ms = shared_ms + exposed_ms(max(counts.exposed, DDP_LAST_BUCKET)) + confirming_ms
-    checked_ms = sum_ms + 3 * pass_ms  # without overlap, and with norms and sketches
+    checked_ms = sum_ms + 5 * pass_ms  # without overlap, and with norms and sketches
     validation_ms = compute_ms / 3  # one forward pass of a batch's size
     return step_ms + (checked_ms + validation_ms) / MEASURE_EVERY, ddp_ms
 
@@ -207,9 +219,10 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         counts, least_ms = count(unet, ranks), coordination_ms(ranks, quick=quick)
         rows.append(row(f"{ranks} GPUs: driver or ingest", "ms", least_ms))
         rows.append(row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls))
-        rows.append(row(f"U-Net, {ranks} ranks: host's work to confirm", "ms", counts.host_ms))
+        own_ms = host_ms(ranks)
+        rows.append(row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms))
         for compute_ms in (100, 30):
-            ours, ddp = estimate(counts, ranks, compute_ms)
+            ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
             case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
             rows.append(row(f"{case}, learners alone", "ms", ours, "DDP", ddp))
             rows.append(row(case, "ms", max(ours, least_ms), "DDP", ddp))

@@ -36,9 +36,9 @@ class Adapter(Protocol):
         """Return the layout of a gradient, which may take an example batch to find."""
 
     def gradient(
-        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
     ) -> tuple[dict[str, float], str]:
-        """Write a gradient to `out`. Return the loss terms, and why it is unusable, or ""."""
+        """Write `weight` times a gradient to `out`. Return the loss terms, and any problem."""
 
     def apply(
         self, step: int, update: Tensor, names: Sequence[str], *, all_used: bool
@@ -94,12 +94,13 @@ class InPlaceAdapter:
         return self._learner.shape._replace(buckets=buckets)
 
     def gradient(
-        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
     ) -> tuple[dict[str, float], str]:
-        if ready is None and out.device == self.device:
+        if ready is None and weight == 1 and out.device == self.device:
             return self._learner.backward(batch, out)[0], ""
         self._learner.prepare(batch.arrays)
-        return self._current_copier().fill(out, partial(self._learner.backward, batch), ready), ""
+        backward = partial(self._learner.backward, batch)
+        return self._current_copier().fill(out, backward, ready, weight), ""
 
     def _current_copier(self) -> GradientCopier:
         learner = self._learner
@@ -156,11 +157,11 @@ class ArrayAdapter:
         return self._shape
 
     def gradient(
-        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
     ) -> tuple[dict[str, float], str]:
         credited = [name] if self._recomputes and name != self._name else []
         metrics, gradient = self._learner.gradient(batch, *credited)
-        return dict(metrics["loss"]), copy_gradient(gradient.values, out)
+        return dict(metrics["loss"]), copy_gradient(gradient.values, out, weight)
 
     def apply(
         self, step: int, update: Tensor, names: Sequence[str], *, all_used: bool
@@ -176,10 +177,10 @@ class ArrayAdapter:
         return torch.tensor(1 + zlib.crc32(self._learner.digest().encode()), dtype=torch.float64)
 
 
-def copy_gradient(values: Any, out: Tensor) -> str:
+def copy_gradient(values: Any, out: Tensor, weight: float = 1.0) -> str:
     """Copy an array to `out`. If it does not fit, write NaN and return why."""
     if values.shape != out.shape or values.dtype != "float32":
         out.fill_(math.nan)
         return f"wrong shape: expected float32 ({len(out)},), got {values.dtype} {values.shape}"
-    out.copy_(torch.tensor(values))
+    out.copy_(torch.from_numpy(values * weight))
     return ""

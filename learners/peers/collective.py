@@ -1,13 +1,14 @@
 """The plain mean as an all-reduce of torch.distributed, bucket by bucket.
 
-    backward pass -> a sum per bucket -> sum of the tail -> confirmation -> update
+    backward pass -> a sum per bucket -> sum of any buffers' changes -> confirmation -> update
 
 The confirmation is one small all-reduce, which a rank joins only after its own sums are complete.
-A rank that receives it knows that all ranks hold the same sum, and whether that is finite. It also
-carries the figures of `learners.peers.step_checks`.
+A rank that receives it knows that all ranks hold the same sum, and the norm of that. It also
+carries the flags of unused parameters and, in a block's first step, the checksums of the weights.
 
-The sums overwrite the gradients. If one is not finite, the ranks therefore compute the step again
-as a *checked* step, in which each looks at its gradients before it sends them. Every
+Each gradient is divided by their number as it is copied, and the sums overwrite it. If the result
+is not finite or its norm jumps, the ranks therefore compute the step again as a *checked* step, in
+which each measures its gradients before it sends them; see `learners.peers.step_checks`. Every
 `MEASURE_EVERY`th step is checked from the start, which also yields norms and angles.
 """
 
@@ -18,7 +19,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from itertools import accumulate
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -28,17 +30,32 @@ from learners.peers.agreement import own_losses, quorum_reason
 from learners.peers.overlap import Ready
 from learners.peers.step_checks import StepChecker, squared_norm
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport
-from workflow.averaging.blocks import OVERFLOW, Contribution, GradientShape, StepReport
+from workflow.averaging.blocks import (
+    OVERFLOW,
+    Contribution,
+    GradientShape,
+    StepReport,
+    checked_norm,
+)
 from workflow.types import Array
 
-# Writes a gradient to a buffer; see `GradientCopier.fill`. It may be called twice for one gradient.
-Compute = Callable[[Contribution, Tensor, Ready | None], None]
-
 MEASURE_EVERY = 50  # steps
+JUMP = 5.0  # times the recent peak of the mean's norm
+PEAK_DECAY = 0.9  # per step
+SAMPLED = 2**12  # values of a bucket that are measured in a step that is not checked
+OVERFLOWS = "rule: the sum of the gradients overflows"
 REPORTERS = 8  # ranks that report all losses, in case a learner dies before it reports its own
 SKETCH = 4099  # values from which angles are estimated; a prime, which no layer's shape shares
 ALIGNMENT = 4  # values; NCCL's fast path needs buffers that start at a multiple of 16 bytes
 TOLERANCE = 1e-3  # between the ranks' squared norms of a sum, which their hardware may round
+
+
+class Compute(Protocol):
+    """Writes a gradient to a buffer; see `GradientCopier.fill`. It may be called twice for one."""
+
+    def __call__(
+        self, gradient: Contribution, out: Tensor, ready: Ready | None, weight: float = 1.0, /
+    ) -> object: ...
 
 
 class Measurement(NamedTuple):
@@ -55,7 +72,6 @@ class Confirmation(NamedTuple):
     all_used: bool  # no gradient flags a parameter as unused
     values: Array  # the sum of the numbers that the ranks added
     checksums: Array  # of the weights, by rank
-    squares: Array  # the squared norm of each gradient, if they are checked
 
 
 class CollectiveMean:
@@ -71,11 +87,15 @@ class CollectiveMean:
         self._shape = shape
         early = shape.buckets if transport.overlaps and transport.group.size > 1 else ()
         covered = max((end for _, end in early), default=0)
-        self._ranges = [(a, b) for a, b in (*early, (covered, shape.size)) if a < b]
+        self._summed = shape.size if shape.buffers else shape.parameters
+        self._ranges = [(a, b) for a, b in (*early, (covered, self._summed)) if a < b]
         self._sent_ranges = _aligned(self._ranges)
         self._overlaps = bool(early)
         self._sum = transport.allocate(shape.size)
         self._rejected = False  # whether the previous step left out a gradient
+        self._peak = 0.0  # of the recent means' norms
+        self._weight = 1.0  # of each gradient in the sum
+        self._compares = False  # the weights, in this step
         self.checker = StepChecker()
         self.all_used = False
 
@@ -104,15 +124,19 @@ class CollectiveMean:
             if self._transport.group.rank in contribution.ranks
         ]
         count = len(inputs)
-        confirmed = None
-        checked_from_start = step % MEASURE_EVERY == 0 or self._rejected
-        if not checked_from_start:
+        checks = self.checker.checks
+        self._weight = 1 / count
+        self._compares = checks.first_weights or step == self.checker.first_step
+        lacks_peak = checks.gradients and not self._peak
+        if step % MEASURE_EVERY == 0 or self._rejected or lacks_peak:
+            confirmed = yield from self._checked(step, inputs, mine, compute, report, {})
+        else:
             self._add_up(mine, compute, None)
             confirmed = yield from self._confirm(inputs, own_losses(inputs, report), report)
-            self._check(step, inputs, confirmed, report)
-        if confirmed is None or not math.isfinite(confirmed.squared_norm):
-            confirmed = yield from self._checked(inputs, mine, compute, report)
-            self._check(step, inputs, confirmed, report)
+            self._check(step, inputs, confirmed, report, ())
+            if self._is_unusual(confirmed):
+                earlier = self._sampled_norms(report)
+                confirmed = yield from self._checked(step, inputs, mine, compute, report, earlier)
         group = self._transport.group
         reports_all_losses = group.rank % math.ceil(group.size / REPORTERS) == 0
         if reports_all_losses:
@@ -122,19 +146,33 @@ class CollectiveMean:
         used = count - len(report.rejected)
         report.skipped = quorum_reason(used, quorum)
         if math.isfinite(confirmed.squared_norm):
-            report.metrics["norm"] = math.sqrt(confirmed.squared_norm) / max(1, used)
+            report.metrics["norm"] = math.sqrt(confirmed.squared_norm) * count / max(1, used)
+            self._peak = max(report.metrics["norm"], PEAK_DECAY * self._peak)
         elif not (report.skipped or self._sum.isfinite().all()):
-            report.skipped = "rule: the sum of the gradients overflows"
-        return None if report.skipped else self._sum.div_(used)
+            report.skipped = OVERFLOWS
+        if report.skipped:
+            return None
+        return self._sum.mul_(count / used) if report.rejected else self._sum
 
     def add(self, values: Tensor) -> Exchanges[Tensor]:
         """Return the confirmed sum of all ranks' values (size,), as a test of the links."""
-        self._add_up([Contribution("", 0, ())], lambda _, out, ready: out.copy_(values), None)
+        self._add_up([Contribution("", 0, ())], lambda _, out, *rest: out.copy_(values), None)
         yield from self._confirm([], [], StepReport())
         return self._sum
 
+    def _is_unusual(self, confirmed: Confirmation) -> bool:
+        norm = math.sqrt(confirmed.squared_norm)
+        if not self.checker.checks.gradients:
+            return not math.isfinite(norm)
+        return not (norm <= JUMP * self._peak and np.isfinite(confirmed.values).all())
+
     def _check(
-        self, step: int, inputs: Sequence[Contribution], confirmed: Confirmation, report: StepReport
+        self,
+        step: int,
+        inputs: Sequence[Contribution],
+        confirmed: Confirmation,
+        report: StepReport,
+        squares: Sequence[float],
     ) -> None:
         self.checker.check(
             step,
@@ -142,19 +180,15 @@ class CollectiveMean:
             report,
             checksums=confirmed.checksums.tolist(),
             losses=confirmed.values[: len(inputs)].tolist(),
-            squares=confirmed.squares.tolist(),
+            squares=squares,
         )
-        longest = np.sqrt(confirmed.squares).sum()  # that a sum of these gradients can be
-        measured = self.checker.checks.gradients and 0 < longest < OVERFLOW
-        if measured and not math.sqrt(confirmed.squared_norm) < 2 * longest:
-            raise ExchangeFailed("the sum is larger than the gradients that were added")
 
     # ------------------------------------------------------------ the sums
 
     def _add_up(
         self,
         mine: Sequence[Contribution],
-        compute: Callable[[Contribution, Tensor, Ready | None], object],
+        compute: Compute,
         check: Callable[[Contribution, Tensor], None] | None,
     ) -> None:
         """Start all sums. Without a `check`, buckets leave during the last backward pass."""
@@ -170,18 +204,28 @@ class CollectiveMean:
             out = self._others if number == 1 and not last else self._sum
             sends_early = last and self._overlaps and check is None
             self._unmeasured = contribution.name if sends_early else ""
-            compute(contribution, out, self._ready if sends_early else None)
-            if not sends_early:
-                self._note_square(contribution.name, out)
-            if check is not None:
-                check(contribution, out)
+            if sends_early:
+                compute(contribution, out, self._ready, self._weight)
+            else:
+                compute(contribution, out, None)
+                if check is not None:
+                    check(contribution, out)
+                self._note_square(contribution.name, out.mul_(self._weight))
             if out is self._sum and not last:
                 self._others.add_(out)
         self._ready(0, self._shape.size)
 
     def _note_square(self, name: str, values: Tensor) -> None:
         if name and self.checker.checks.gradients:
-            self._squares[name].append(squared_norm(values))
+            self._squares[name].append(squared_norm(values[:: 1 + len(values) // SAMPLED]))
+
+    def _sampled_norms(self, report: StepReport) -> dict[str, float]:
+        """Return a lower bound of each own gradient's `checked_norm`."""
+        losses = {name: terms["total"] for name, (terms, _) in report.losses.items()}
+        return {
+            name: checked_norm(losses.get(name, 0.0), sum(map(float, parts))) / self._weight
+            for name, parts in self._squares.items()
+        }
 
     def _ready(self, first: int, end: int) -> None:
         """Start the sums of complete buckets. All ranks start them in the same order."""
@@ -195,18 +239,6 @@ class CollectiveMean:
                 self._sum[a:b].add_(self._others[a:b])
             self._waits.append(self._transport.all_reduce(self._sum[a:b]))
 
-    def _figures(self, inputs: Sequence[Contribution]) -> Tensor:
-        """Return this rank's addends to the checksums by rank, and to the squared norms."""
-        group = self._transport.group
-        device = self._transport.device
-        figures = torch.zeros(group.size + len(inputs), dtype=torch.float64, device=device)
-        if self.checker.checks.weights:
-            figures[group.rank].copy_(self.checker.checksum())
-        for position, gradient in enumerate(inputs, group.size):
-            if gradient.name in self._squares:
-                figures[position].copy_(torch.stack(self._squares[gradient.name]).sum())
-        return figures
-
     def _confirm(
         self, inputs: Sequence[Contribution], numbers: Sequence[float] | Array, report: StepReport
     ) -> Exchanges[Confirmation]:
@@ -214,38 +246,48 @@ class CollectiveMean:
         began = time.perf_counter()
         transport = self._transport
         shape = self._shape
-        figures = self._figures(inputs)  # while the last sums are under way
+        checksums = torch.zeros(transport.group.size, dtype=torch.float64, device=transport.device)
+        if self._compares and self.checker.checks.weights:  # while the last sums are under way
+            checksums[transport.group.rank].copy_(self.checker.checksum())
         yield
         self._waits[-1]()
-        flagged = self._sum[shape.parameters : shape.size - shape.buffers].any()
-        own = torch.stack([squared_norm(self._sum), flagged.double()])
+        flags = self._sum[shape.parameters : shape.size - shape.buffers]
+        if self._several:
+            flags += self._others[shape.parameters : shape.size - shape.buffers]
+        own = squared_norm(self._sum[: self._summed])[None]
         known = torch.from_numpy(np.concatenate([[1.0], numbers]))
-        shared = torch.cat([own, known.to(transport.device, non_blocking=True), figures])
+        shared = torch.cat([own, known.to(transport.device, non_blocking=True), checksums, flags])
         wait = transport.all_reduce(shared)
         yield
         wait()
-        found = torch.cat([own[:1], shared]).cpu().numpy()
-        own_square, squares, flags, ranks = found[:4].tolist()
+        ends = [*accumulate([3, len(numbers), len(checksums)])]
+        first, values, stated, flagged = np.split(torch.cat([own, shared]).cpu().numpy(), ends)
+        own_square, squares, ranks = first.tolist()
+        all_used = not flagged.any()
+        if not all_used:
+            flags.copy_(shared[-len(flags) :])
         square = squares / transport.group.size
         differs = math.isfinite(square) and abs(own_square - square) > TOLERANCE * square
         if differs or ranks != transport.group.size:
             raise ExchangeFailed("the ranks received different sums")
         report.busy_s += time.perf_counter() - began
-        values, checksums, of_gradients = np.split(
-            found[4:], [len(numbers), len(numbers) + transport.group.size]
-        )
-        return Confirmation(square, not flags, values, checksums, of_gradients)
+        return Confirmation(square, all_used, values, stated)
 
     # ------------------------------------------------------------ checked steps
 
     def _checked(
         self,
+        step: int,
         inputs: Sequence[Contribution],
         mine: Sequence[Contribution],
         compute: Compute,
         report: StepReport,
+        earlier: Mapping[str, float],
     ) -> Exchanges[Confirmation]:
-        """Add up only the finite gradients, and report the others as rejected."""
+        """Add up only the finite gradients, and report the others as rejected.
+
+        The `earlier` norms, of a first attempt at the step, show a fault that does not recur.
+        """
         measured: dict[str, Measurement] = {}
 
         def check(contribution: Contribution, gradient: Tensor) -> None:
@@ -259,9 +301,16 @@ class CollectiveMean:
         unusable = {contribution.name for contribution in mine} - measured.keys()
         flags = [contribution.name in unusable for contribution in inputs]
         directions = sum((found.direction for found in measured.values()), np.zeros(SKETCH))
-        numbers = np.concatenate([own_losses(inputs, report), flags, directions])
+        own = dict.fromkeys(unusable, math.nan) | {name: one.norm for name, one in measured.items()}
+        stated = [[norms.get(one.name, 0.0) for one in inputs] for norms in (own, earlier)]
+        numbers = np.r_[own_losses(inputs, report), flags, np.max(stated, axis=0), directions]
         confirmed = yield from self._confirm(inputs, numbers, report)
-        flagged = confirmed.values[len(inputs) : -SKETCH]
+        _, flagged, norms = confirmed.values[:-SKETCH].reshape(3, -1)
+        self._check(step, inputs, confirmed, report, np.square(norms).tolist())
+        longest = self._weight * norms.sum()  # that a mean of these gradients can be
+        is_known = self.checker.checks.gradients and 0 < longest < OVERFLOW
+        if is_known and not math.sqrt(confirmed.squared_norm) < 2 * longest:
+            raise ExchangeFailed("the sum is larger than the gradients that were added")
         report.rejected = tuple(
             contribution.name for contribution, flag in zip(inputs, flagged, strict=True) if flag
         )

@@ -32,6 +32,7 @@ from learners.peers.rendezvous import Rendezvous
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
 from workflow.averaging.schemes import GroupSpec
 from workflow.utils.device_errors import is_device_error
+from workflow.utils.processes import run_in_background
 
 dist: Any = torch.distributed  # its back ends have incomplete type stubs
 
@@ -187,6 +188,8 @@ class GlooTransport(ProcessGroupTransport):
 
     def _open(self) -> None:
         group = self.group
+        if group.collective:  # Gloo's threads inherit this, or each message interrupts the pass
+            run_in_background()
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=group.addresses[0])]
         options._timeout = self._timeout()

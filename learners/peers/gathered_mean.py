@@ -53,9 +53,6 @@ class GatheredMean(DirectAllReduce):
     def _gather_all(self, report: StepReport) -> Exchanges[tuple[dict[str, Array], list[float]]]:
         """Exchange the losses. Return the gradients in the step's order, and the checksums."""
         checksum = float(self.checker.checksum())
-        if self._transport.group.size == 1:
-            report.totals = own_losses(self._inputs, report)
-            return {name: values.numpy() for name, values in self._own.items()}, [checksum]
         count = len(self._inputs)
         sent: Counter[int] = Counter()
         places = {}  # the sender of each gradient, and its part of that rank's message

@@ -74,25 +74,31 @@ class GradientCopier:
         self.overlap = other.overlap
         self._use(other._buckets)
 
-    def fill(self, out: Tensor, backward: Backward, ready: Ready | None) -> dict[str, float]:
+    def fill(
+        self, out: Tensor, backward: Backward, ready: Ready | None, weight: float = 1.0
+    ) -> dict[str, float]:
         """Run a backward pass into `out` and return the loss terms.
 
         Args:
             out: The flat buffer, on the parameters' device or on the host.
             backward: Computes the loss terms and the flat gradient, in a given tensor if any.
             ready: If given, is called whenever a complete range of `out` appears or grows.
+            weight: Multiplies the gradient. It needs a `layout`.
         """
+        self._weight = weight
         self._seen: set[int] = set()
         self._awaited: list[int] = []  # gradients by bucket
         self._complete: dict[int, int] = {}  # the end of each range of `out`, by its first value
         early = partial(self._arrived, out, ready) if ready and self.overlap else None
         with self._watching(early):
             terms, flat = backward(out if out.device == self._device else None)
-        if flat is not out:
-            first = 0
-            for start, end in [*sorted(self._complete.items()), (len(out), len(out))]:
+        first = 0
+        for start, end in [*sorted(self._complete.items()), (len(out), len(out))]:
+            if first < start and weight != 1:
+                flat[first:start].mul_(weight)
+            if flat is not out:
                 self._copy(flat[first:start], out[first:start])
-                first = end
+            first = end
         return terms
 
     def _use(self, buckets: list[range]) -> None:
@@ -135,11 +141,11 @@ class GradientCopier:
         """Copy complete gradients, and return the complete range that now contains them."""
         first = self.layout.offsets[bucket.start]
         end = self.layout.offsets[bucket.stop]
-        pieces = self.layout.pieces(bucket)
         if out.device == self._device:
-            torch.cat(pieces, out=out[first:end])
+            self.layout.write(bucket, out, self._weight)
         else:
-            self._copy(torch.cat(pieces), out[first:end])
+            joined = torch.cat(self.layout.pieces(bucket)).float()
+            self._copy(joined.mul_(self._weight), out[first:end])
         if self._shared:
             self.layout.mark_packed(bucket)
         end = self._complete.pop(end, end)

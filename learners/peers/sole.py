@@ -1,15 +1,16 @@
-"""The step of one learner with one micro-batch, whose gradient is the update."""
+"""The step of one learner, which exchanges nothing."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
-from learners.peers.collective import Compute
+from learners.peers.collective import OVERFLOWS, Compute
 from learners.peers.step_checks import StepChecker, squared_norm
 from learners.peers.transport import Exchanges
 from workflow.averaging.blocks import Contribution, GradientShape, StepReport
@@ -19,10 +20,14 @@ class SoleGradient:
     """Takes the place of a mean, with the interface of `CollectiveMean`."""
 
     def __init__(self, shape: GradientShape, device: torch.device) -> None:
-        self._gradient = torch.empty(shape.size, dtype=torch.float32, device=device)
-        self._flags = self._gradient[shape.parameters : shape.size - shape.buffers]
+        self._update = torch.empty(shape.size, dtype=torch.float32, device=device)
+        self._flags = slice(shape.parameters, shape.size - shape.buffers)
         self.checker = StepChecker()
         self.all_used = False
+
+    @cached_property
+    def _second(self) -> Tensor:
+        return torch.empty_like(self._update)
 
     def run(
         self,
@@ -33,24 +38,42 @@ class SoleGradient:
         *,
         quorum: int,
     ) -> Exchanges[Tensor | None]:
-        """Compute the gradient. Return it, or None to skip the step."""
+        """Compute the gradients. Return the mean of the finite ones, or None to skip the step."""
         yield from ()
-        (own,) = inputs
-        compute(own, self._gradient, None)
-        figures = [squared_norm(self._gradient), self._flags.any()]
-        square, flagged = torch.stack(figures).tolist()  # one wait for a GPU
-        if not math.isfinite(square):  # its values may only be too large to square in float32
-            square = float(squared_norm(self._gradient.double()))
-        self.all_used = not flagged
+        total = None
+        squares = {}
+        for own in inputs:
+            gradient = self._second if total is self._update else self._update
+            compute(own, gradient, None)
+            squares[own.name] = self._measure(gradient)
+            if not math.isfinite(squares[own.name]):
+                report.rejected += (own.name,)
+            elif total is None:  # in the precision that gives the bits of `mean_of_rows`
+                total = gradient.double() if len(inputs) > 2 else gradient
+            else:
+                total += gradient
         report.totals = own_losses(inputs, report)
         self.checker.check(
-            step, inputs, report, checksums=(), losses=report.totals, squares=[square]
+            step, inputs, report, checksums=(), losses=report.totals, squares=[*squares.values()]
         )
-        if math.isfinite(square):
-            norm = math.sqrt(square)
-            cosines = {own.name: float(norm > 0)}
-            report.metrics = {"norm": norm, "norms": {own.name: norm}, "cosines": cosines}
-        else:
-            report.rejected = (own.name,)
-        report.skipped = quorum_reason(1 - len(report.rejected), quorum)
-        return None if report.skipped else self._gradient
+        norms = {name: math.sqrt(one) for name, one in squares.items() if math.isfinite(one)}
+        report.skipped = quorum_reason(len(norms), quorum)
+        if total is None or report.skipped:
+            return None
+        norm = max(norms.values())
+        if len(inputs) > 1:
+            torch.div(total, total.new_full((), len(norms)), out=self._update)
+            norm = math.sqrt(self._measure(self._update))
+        if not math.isfinite(norm):
+            report.skipped = OVERFLOWS
+            return None
+        report.metrics = {"norm": norm, "norms": norms}
+        return self._update
+
+    def _measure(self, flat: Tensor) -> float:
+        """Return the squared norm, and set `all_used` by the flags."""
+        figures = [squared_norm(flat), flat[self._flags].any()]
+        square, flagged = torch.stack(figures).tolist()  # one wait for a GPU
+        self.all_used = not flagged
+        # The values may only be too large to square in float32.
+        return float(square if math.isfinite(square) else squared_norm(flat.double()))

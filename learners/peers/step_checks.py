@@ -44,10 +44,12 @@ class StepChecker:
 
     Attributes:
         checks: Those of the current block.
+        first_step: Its first step.
     """
 
     def __init__(self, checksum: Callable[[], Tensor] | None = None) -> None:
         self.checks = Checks()
+        self.first_step = 0
         self._checksum = checksum
         self._usual_norm = 0.0  # of this group's previous step
 
@@ -80,19 +82,19 @@ class StepChecker:
             report: Receives the checksum that the learners agree on, and the usual norm.
             checksums: By rank.
             losses: By gradient.
-            squares: The squared norms, by gradient.
+            squares: The squared norms by gradient, or none if they were not measured.
         """
         if self.checks.weights:
             stated = set(checksums) - {0.0}
             if len(stated) > 1:
                 raise StepRefused(Objection(checksums=tuple(checksums)))
             report.checksum = max(stated, default=0.0)
-        if self.checks.gradients:
+        if self.checks.gradients and squares:
             norms = [*map(checked_norm, losses, squares)]
             suspects = self._suspects(step, inputs, norms)
             if suspects:
                 raise StepRefused(Objection(norms=suspects))
-            report.usual_norm = self._usual_norm
+        report.usual_norm = self._usual_norm
 
     def _suspects(
         self, step: int, inputs: Sequence[Contribution], norms: Sequence[float]

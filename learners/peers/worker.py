@@ -262,10 +262,17 @@ class Worker:
         capacity = buffers * (shape.size + ALIGN) + messages
 
         def listen() -> Any:
-            self._transport = make_transport(group, capacity)
+            if self._is_sole(group):
+                self._transport = InProcessTransport(group)
+            else:
+                self._transport = make_transport(group, capacity)
             return self._transport.endpoint
 
         return self._attempt(listen)
+
+    def _is_sole(self, group: schemes.GroupSpec) -> bool:
+        settings = self._aggregation
+        return group.size == 1 and settings.plain and type(settings.rule) is Mean
 
     def connect(
         self, endpoints: Sequence[Any], plan: AllReducePlan | None, replicas: Sequence[Replica] = ()
@@ -289,9 +296,8 @@ class Worker:
         # The digests of scheduled replicas would not show which link damaged a partial sum.
         settings = self._aggregation
         self._channel = _checked(transport) if settings.checksums or replicas else transport
-        is_plain_mean = settings.plain and type(settings.rule) is Mean and plan is None
-        if is_plain_mean and transport.group.size == settings.gradients == 1:
-            self._reduction = SoleGradient(self._shape, transport.device)
+        if self._learner is not None and self._is_sole(transport.group) and plan is None:
+            self._reduction = SoleGradient(self._shape, self._learner.device)
             return
         if transport.group.collective:
             self._reduction = CollectiveMean(transport, self._shape)
@@ -311,7 +317,7 @@ class Worker:
 
     def _direct_all_reduce(self, transport: Transport) -> DirectAllReduce:
         settings = self._aggregation
-        is_local = isinstance(transport, SharedMemoryTransport) or transport.group.size == 1
+        is_local = isinstance(transport, SharedMemoryTransport)
         is_small = self._shape.size * settings.gradients <= MAX_VALUES
         kind = DirectAllReduce
         if settings.sharded_plugin:
@@ -511,6 +517,7 @@ class Worker:
         reduction = self._reduction
         assert reduction is not None
         self._checker.checks = block.checks
+        self._checker.first_step = min(block.steps, default=0)
         reduction.checker = self._checker
         if isinstance(reduction, DirectAllReduce):
             reduction.prepare(block)
@@ -524,14 +531,16 @@ class Worker:
         report = StepReport()
         drawn: dict[str, Batch] = {}  # the collective mean may compute a gradient twice
 
-        def compute(gradient: Contribution, out: Tensor, ready: Ready | None) -> None:
+        def compute(
+            gradient: Contribution, out: Tensor, ready: Ready | None, weight: float = 1.0
+        ) -> None:
             assert self._learner is not None
             name = gradient.name
             if name not in drawn:
                 drawn[name] = next(batches)
             self._computing = gradient.part
             began = time.perf_counter()
-            terms, problem = self._learner.gradient(drawn[name], name, out, ready)
+            terms, problem = self._learner.gradient(drawn[name], name, out, ready, weight)
             self._computing = None
             report.losses[name] = (terms, time.perf_counter() - began)
             if problem:

@@ -248,6 +248,9 @@ class SimulatedCluster:
     def nodes_lost(self):
         return 0
 
+    def gpus(self):
+        return 0
+
     def store_bytes(self):
         return self.object_store_bytes
 
@@ -284,6 +287,15 @@ class SimulatedCluster:
         for reference, value in itertools.zip_longest(references, values):
             reference.value, reference.error, reference.ready_at = value, error, actor.replied_at
         self.at(actor.replied_at, lambda: None)
+
+    def taking_a_step(self, method):
+        """Let time pass in a step that uses no transport."""
+
+        def slow(*arguments, **options):
+            self.sleep(self.step_s * self.rng.uniform(0.5, 1.5))
+            return method(*arguments, **options)
+
+        return slow
 
     def make_transport(self, group, capacity):
         self.running.transport = SimulatedTransport(group, self, self.running)

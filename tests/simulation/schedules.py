@@ -297,6 +297,7 @@ def execute(schedule, place):
         for module in timed_modules():
             patch.setattr(module, "time", cluster)
         patch.setattr(worker, "make_transport", cluster.make_transport)
+        patch.setattr(worker.SoleGradient, "run", cluster.taking_a_step(worker.SoleGradient.run))
         patch.setattr(snapshot, "ThreadPoolExecutor", Immediate)
         patch.setattr(TorchLearner, "evaluate", counting_steps(TorchLearner.evaluate))
         patch.setattr("secrets.token_hex", lambda: str(schedule.seed))

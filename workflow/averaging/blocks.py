@@ -83,7 +83,8 @@ class Checks:
 
     Attributes:
         weights: Whether the learners' weights must be equal.
-        first_weights: Whether they also report the checksum with which they begin the block.
+        first_weights: Whether they also report the checksum with which they begin the block. The
+            collective mean then compares the weights in each step, and not only in the first.
         gradients: Whether a gradient is suspect if it is not finite, or far larger than its peers.
         usual_norm: That of the last step's gradients, for a step that one learner computes alone.
         cleared: By (step, micro-batch), the norm that is known to follow from the data.

@@ -1,6 +1,8 @@
 """A learner that is wrong but alive changes no weight, and the data is not taken for one."""
 
 import math
+import os
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -269,3 +271,38 @@ def test_a_stage_with_a_passing_fault_repeats_its_block(
     summary = run(*settings).summary
     assert summary["restarts"]
     assert summary["weights_digest"] == expected["weights_digest"]
+
+
+class Corruptible(torch.nn.Conv1d):
+    """A weight changes in the middle of a block, in the first process to claim the mark."""
+
+    def __init__(self, mark):
+        super().__init__(1, 1, 3, padding=1)
+        self.mark, self.passes = mark, 0
+
+    def forward(self, x):
+        self.passes += self.training
+        if self.passes == 25 and self.training:
+            with suppress(FileExistsError), open(self.mark, "x") as file:
+                file.write(str(os.getpid()))
+                self.bias.data += 0.01
+        return super().forward(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_collective_mean_undoes_a_block_with_corrupt_weights(wave_config, tmp_path, count):
+    mark = tmp_path / "mark"
+    settings = (
+        f"learners.model.network={{use: '{__name__}:Corruptible', mark: {mark}}}",
+        "cluster.scheme=gloo_collective",
+        f"learners.count={count}",
+        f"replay.micro_batches={count}",
+        "replay.batches_per_sample=0.5",
+        "limits={max_steps: 120, steps_after_end: 120}",
+    )
+    result, clean = (billow.run(wave_config, *settings, out=tmp_path / name) for name in "ab")
+    names = {event["pid"]: event["learner"] for event in events(result, "learner/join")}
+    assert [*result.summary["suspects"]] == [names[int(mark.read_text())]]
+    assert result.summary["steps_lost"] > clean.summary["steps_lost"] == 0
+    assert result.summary["weights_digest"] == clean.summary["weights_digest"]

@@ -13,10 +13,10 @@ from workflow.training.planners.handshake import Connector
 
 
 @pytest.mark.parametrize("ranks", [8, 512])
-def test_a_step_makes_two_calls_besides_its_buckets(monkeypatch, ranks):
+def test_a_step_makes_one_call_besides_its_buckets(monkeypatch, ranks):
     monkeypatch.setattr(gpu_model, "STEPS", 2)
     counts = gpu_model.count(gpu_model.networks()["U-Net"], ranks)
-    assert counts.calls == counts.buckets + 2
+    assert counts.calls == counts.buckets + 1
     assert counts.after > 0.9
 
 

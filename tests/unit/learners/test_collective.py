@@ -167,7 +167,7 @@ def test_norms_and_angles_are_measured_now_and_then(size, error):
     ("values", "quorum", "mean", "skipped"),
     [
         ([1e30, 3e30], 1, 2e30, ""),
-        ([3e38, 3e38], 1, None, "rule: the sum of the gradients overflows"),
+        ([3e38, 3e38], 1, 3e38, ""),
         ([np.inf, 5], 1, 5, ""),
         ([np.inf, 5], 2, None, "quorum: 1 usable of 2 required"),
     ],
@@ -213,6 +213,40 @@ def test_no_rank_applies_a_sum_that_all_have_received_far_too_large(damage):
 
     found = mean_of(np.ones((3, 10), np.float32), 1, checked=True, prepare=garble)
     assert all("larger than the gradients" in str(update) for update, _ in found)
+
+
+def train_block(group, steps, checks):
+    inputs = [Contribution(str(rank), rank, (rank,)) for rank in range(len(group))]
+    roles = {"aggregators": (), "replicas": 1, "timeout_s": 60}
+    block = Block(number=0, steps=dict.fromkeys(steps, inputs), checks=checks, **roles)
+    own = [[batch(step, rank) for step in steps] for rank in range(len(group))]
+    return together(lambda rank: group[rank].train(block, own[rank]), range(len(group)))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("large", [1, 2**15], ids=["scaled copies", "scaled bucket"])
+def test_a_checked_step_has_the_bits_of_an_ordinary_one(monkeypatch, large):
+    monkeypatch.setattr("learners.state.layout.LARGE_VALUES", large)
+    digests = set()
+    for every in (1, 50):
+        monkeypatch.setattr(collective, "MEASURE_EVERY", every)
+        with workers(3, TorchLearner) as (group, _):
+            reports = train_block(group, range(1, 5), Checks(weights=True))
+        digests |= {report.weights for report in reports}
+        assert [bool(step.checksum) for step in reports[0].steps] == [True, False, False, False]
+    assert len(digests) == 1
+
+
+@pytest.mark.parametrize("factor", [1e5, np.nan])
+def test_a_gradient_that_is_wrong_only_once_is_still_attributed(monkeypatch, factor):
+    monkeypatch.setattr(collective, "SAMPLED", 100)
+    with workers(2, TorchLearner) as (group, _):
+        factors = iter([1, 1, factor])
+        for parameter in group[1].wrapped.parameters()[3:4]:
+            parameter.register_hook(lambda gradient: gradient * next(factors, 1))
+        reports = train_block(group, range(1, 6), Checks(gradients=True))
+    for report in reports:
+        assert (len(report.steps), [rank for rank, _ in report.objection.norms]) == (2, [1])
 
 
 def test_the_released_device_all_reduce_still_takes_the_mean():

@@ -62,8 +62,8 @@ class DeviceAllReduce:
     def run(self, report: StepReport, spare: Tensor | None = None) -> Exchanges[Tensor | None]:
         """Return the mean of the finite gradients, or None if the step is skipped."""
 
-        def copy(one: Contribution, out: Tensor, ready: object) -> None:
-            out.copy_(self._own[one.name])
+        def copy(one: Contribution, out: Tensor, ready: object, weight: float = 1.0) -> None:
+            out.copy_(self._own[one.name] * weight)
 
         return self._mean.run(self._step, self._inputs, copy, report, quorum=self._quorum)
 

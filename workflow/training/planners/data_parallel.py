@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 MAX_STEPS = 64  # per block
 INLINE_STEPS = 8  # few, because a stop request and the progress line wait for them
 BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
-COLLECTIVE_BLOCK_S = 1.0  # the calls for a block take about 50 ms of CPU time on two hosts
+COLLECTIVE_BLOCK_S = 2.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
 HASH_S = 60.0  # between the journal's digests of the weights, under the collective mean
 
@@ -395,7 +395,7 @@ class DataParallelPlanner:
         # A failed block that is undone, or that ballots will follow, needs no verdict.
         moot = replies.failed() and (assignment.block.atomic or self._votes is not None)
         stopped = {} if moot else {rank: reports[rank] for rank in sound if rank in reports}
-        verdict = self._soundness.judge(assignment, stopped)
+        verdict = self._soundness.judge(assignment, stopped, collective=self._connector.collective)
 
         review = Review()
         if finished:

@@ -3,7 +3,8 @@
     the weights differ      -> `DivergenceResolver` replaces a learner, or goes back to agreed ones
     a gradient is suspect   -> other learners compute it; the fault is the learner's or the data's
 
-Either way the step has changed nothing, and is planned again.
+Either way the step has changed nothing, and is planned again. The collective mean compares the
+weights only between blocks, so a difference also undoes the steps since the checkpoint.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 from workflow.averaging.blocks import SAME_WITHIN, BlockReport, Checks, Objection, explains
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
-from workflow.training.membership.divergence import DivergenceResolver
+from workflow.training.membership.divergence import DivergenceResolver, Losses
 from workflow.training.membership.error_reproducer import FailedCall
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.reports import Assignment
@@ -83,6 +84,7 @@ class Soundness:
         self._cleared: deque[Suspect] = deque()  # those that followed from the data
         self._usual_norm = 0.0
         self._unchecked: int | None = None  # a step at which a Byzantine learner misled its peers
+        self._late: tuple[Verdict, Losses] | None = None  # a difference that has entered updates
 
     def busy(self) -> bool:
         """Return whether training must wait, as no learner may go on alone while one is wrong."""
@@ -105,7 +107,13 @@ class Soundness:
             accepts_nan=any(map(math.isnan, frequent)),
         )
 
-    def judge(self, assignment: Assignment, reports: Mapping[int, BlockReport]) -> Verdict:
+    def judge(
+        self,
+        assignment: Assignment,
+        reports: Mapping[int, BlockReport],
+        *,
+        collective: bool = False,
+    ) -> Verdict:
         """Read the reports, by rank, of the learners that finished exactly the committed steps."""
         if not reports:
             return Verdict()
@@ -137,6 +145,10 @@ class Soundness:
         elif len(set(stated.values())) == 1 < len(stated):
             verdict.agreed[verdict.step] = next(iter(stated.values()))
         self._resolver.note_agreed(verdict.agreed)
+        if collective and self._resolver.undecided():
+            self._resolver.note_losses(_losses(assignment, reports))
+        if collective and verdict.checksums and finished and not finished[-1].checksum:
+            self._late = self._late or (verdict, _losses(assignment, reports))
         return verdict
 
     def carry_out(self, verdict: Verdict) -> None:
@@ -145,8 +157,10 @@ class Soundness:
         Raises:
             QuorumError: The weights keep diverging, and no learner stands out.
         """
+        verdict, unchecked = self._late or (verdict, None)  # a queued block may have followed it
+        self._late = None
         if verdict.checksums:
-            self._resolver.resolve(verdict.step, verdict.checksums)
+            self._resolver.resolve(verdict.step, verdict.checksums, unchecked)
             return
         self._resolver.name_dissenters()
         if verdict.contradictory:
@@ -189,6 +203,18 @@ def _suspects(assignment: Assignment, finished: int, objection: Objection) -> li
         Suspect(assignment.nodes[c.ranks[0]], prepared.step, c.part, prepared.batches[c.part], norm)
         for c, norm in gradients
     ]
+
+
+def _losses(assignment: Assignment, reports: Mapping[int, BlockReport]) -> Losses:
+    finished = len(next(iter(reports.values())).steps)
+    return {
+        step: {
+            part: (assignment.nodes[rank], reports[rank].steps[i].losses[name][0]["total"])
+            for name, part, (rank, *_), *_ in inputs
+            if rank in reports
+        }
+        for i, (step, inputs) in zip(range(finished), assignment.block.steps.items(), strict=False)
+    }
 
 
 def _as_number(digest: str) -> float:
