@@ -98,6 +98,14 @@ class Config(ConfigSection):
         """Gradients per step: one per learner, or one per micro-batch with voting or stages."""
         return self.parts if self.reducer.votes or self.learners.stages else self.learners.count
 
+    def learners_on(self, gpus: float) -> int:
+        """Return how many learners start on so many GPUs. The updates do not depend on it."""
+        own = self.learners.model_dump(exclude_defaults=True).keys() & {"use", "stages", "attacks"}
+        own |= self.reducer.model_dump(exclude_defaults=True).keys() - {"timeout_s", "max_skipped"}
+        is_fixed = own or self.faults or "count" in self.learners.model_fields_set
+        on_cpu = self.learners.model.get("device") == "cpu" or self.cluster.gpus.get("learner") == 0
+        return 1 if gpus == 1 and not (is_fixed or on_cpu) else self.nodes["learner"]
+
     @property
     def nodes(self) -> dict[Kind, int]:
         """The number of actors of each kind."""
@@ -226,9 +234,13 @@ def _refuse_other_file(path: Path) -> None:
         )
 
 
-def dump_config(config: Config) -> str:
-    """Return a run folder's config.yaml: all keys, with defaults and absolute source paths."""
-    values = config.model_dump(mode="json")
+def dump_config(config: Config, *, complete: bool = False) -> str:
+    """Return a run folder's config.yaml: the keys with their defaults, and absolute source paths.
+
+    Unless it is `complete`, it omits the defaults that adapt to the machine.
+    """
+    omitted = set() if complete else LearnersConfig.ADAPTIVE - config.learners.model_fields_set
+    values = config.model_dump(mode="json", exclude={"learners": omitted})
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
             field.set(str(Path(field.value).absolute()))

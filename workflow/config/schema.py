@@ -6,7 +6,7 @@ Checks within one section are here; checks across sections are in `workflow.conf
 from __future__ import annotations
 
 import logging
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import (
     BeforeValidator,
@@ -277,11 +277,16 @@ class LearnersConfig(ConfigSection):
     """The actors that compute gradients."""
 
     KEY = "learners"
+    ADAPTIVE: ClassVar[set[str]] = {"count", "checkpoint_every"}  # defaults that a run may adjust
 
     use: str = Field(
         "learners.learner:TorchLearner", description="Class that implements a learner."
     )
-    count: SmallCount = Field(2, description="Number of learner actors.")
+    count: SmallCount = Field(
+        2,
+        description="Number of learner actors. Unless this is set, a single GPU gets one learner, "
+        "which computes both micro-batches.",
+    )
     model: PlugIn = Field(description="Model plug-in to train.")
     optimizer: PlugIn = Field(description="Optimizer plug-in, or a `torch.optim` class.")
     schedule: PlugIn | None = Field(
@@ -304,7 +309,11 @@ class LearnersConfig(ConfigSection):
         description="Use PyTorch's slower deterministic kernels on GPUs, so that a run can be "
         "[repeated exactly](first-gpu-job.md#repeatable-runs). Votes and CPUs always use them.",
     )
-    checkpoint_every: Steps = Field(200, description="Training steps between checkpoints.")
+    checkpoint_every: Steps = Field(
+        200,
+        description="Training steps between checkpoints. Unless this is set, a fast run "
+        "[leaves some out](fault-tolerance.md#stop-a-run).",
+    )
     keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
     timeout_s: Seconds = Field(
         60.0, description="Seconds before an unresponsive learner is replaced."

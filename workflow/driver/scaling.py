@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from workflow.driver.planning.plan import Plan
@@ -41,6 +42,8 @@ class Scaler:
 
     def __init__(self, plan: Plan, folder: Path, training: ModelTrainer) -> None:
         self._folder, self._training, self._range = folder, training, learner_range(plan)
+        if training.learners.wanted < self._range.count:  # see `Config.learners_on`
+            self._range = replace(self._range, count=training.learners.wanted)
         self._wanted, self._polled_at = self._range.count, -math.inf
         self._range.publish(folder)
 

@@ -44,7 +44,7 @@ def build_trainer(
     learners = LearnerGroup(
         driver,
         start=actors.learner,
-        names=[f"learner-{i}" for i in range(config.learners.count)],
+        names=[f"learner-{i}" for i in range(config.learners_on(driver.executor.gpus()))],
         silent_s=config.learners.timeout_s,
         compare_weights=not asked.votes,
         local=config.cluster.address is None,

@@ -6,12 +6,14 @@ import itertools
 import math
 from array import array
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
-from rich.console import Console, ConsoleOptions, RenderResult
-from rich.segment import Segment
 
 from workflow.types import Array
+
+if TYPE_CHECKING:
+    from rich.console import Console, ConsoleOptions, RenderResult
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 PLAIN = "_.-=+*#@"  # for ASCII-only terminals
@@ -156,6 +158,8 @@ class Sparkline:
         self._values, self._style = values, style
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        from rich.segment import Segment  # learners import this module for their previews
+
         blocks = PLAIN if options.ascii_only else BLOCKS
         text = sparkline(self._values, min(options.max_width, 60), blocks)
         yield Segment(text, console.get_style(self._style) if self._style else None)

@@ -9,6 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from workflow.config.aliases import join, with_current_keys
+from workflow.config.schema import LearnersConfig
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
 from workflow.utils.credentials import hide_credentials
@@ -31,6 +32,9 @@ def read_keys(file: Path) -> dict[str, str]:
         keys = dict(_parse(text))
     if not keys:
         raise ConfigError(f"{file.name} is empty.")
+    if "learners.use" in keys:
+        for key in sorted(LearnersConfig.ADAPTIVE):
+            keys.setdefault(f"learners.{key}", str(LearnersConfig.model_fields[key].default))
     return keys
 
 

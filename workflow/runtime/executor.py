@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import resource
 import socket
+import sys
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -317,6 +318,10 @@ class Executor(Protocol):
         """
         ...
 
+    def gpus(self) -> float:
+        """Return the number of GPUs that actors can use."""
+        ...
+
     def store_bytes(self) -> int:
         """Return the size of the object stores on the learners' nodes, or 0 if there are none."""
         ...
@@ -457,6 +462,10 @@ class InlineExecutor:
 
     def wait_for_helpers(self, calls: Sequence[ActorFuture], within_s: float) -> list[ActorFuture]:
         return list(calls)
+
+    def gpus(self) -> float:
+        torch = sys.modules.get("torch")  # building a model has loaded it
+        return float(torch is not None and torch.cuda.is_available())  # all use the current one
 
     def store_bytes(self) -> int:
         return 0

@@ -325,7 +325,7 @@ def make_executor(
         stopping=stopping,
     )
     executor.configure(config, journal.path.parents[1])
-    if lacks := executor.lacks({str(kind): n for kind, n in config.nodes.items()}):
+    if lacks := executor.lacks(executor._counts):
         if cluster.address is None:
             executor.close()
             raise ConfigError(
@@ -451,7 +451,7 @@ class RayExecutor:
         self._folder = folder
         self._reads_streams = not actors_compute(config.source, inline=False)
         self._counts = {str(kind): n for kind, n in config.nodes.items()}
-        learners = config.nodes["learner"]
+        learners = self._counts["learner"] = config.learners_on(self.gpus())
         if config.learners.model.get("device") != "cpu":
             self.share_gpus("learner", learners)
         self._placer = Placer(cpus=self._cpus, gpus=self._gpus, learners=learners)
@@ -459,11 +459,14 @@ class RayExecutor:
         if config.replay.memory_mb is not None and not self._alone:
             self._spill_folder = folder / "replay"
 
+    def gpus(self) -> float:
+        return float(ray.cluster_resources().get("GPU", 0))
+
     def share_gpus(self, kind: str, actors: int) -> None:
         """Give the free GPUs to so many actors of a kind, unless its reservation is set."""
         if kind not in self._gpus:
             taken = sum(required_gpus(self._gpus.get(k, 0), n) for k, n in self._counts.items())
-            free = ray.cluster_resources().get("GPU", 0) - taken
+            free = self.gpus() - taken
             self._gpus[kind] = default_gpu_share(free, actors)
 
     def cluster_nodes(self) -> list[ClusterNode]:

@@ -27,6 +27,7 @@ class StepCounters:
     def __init__(self, feed: BatchScheduler) -> None:
         self.feed = feed
         self.steps = 0
+        self._no_checkpoint_until = -1  # a step
         self.skipped = 0
         self.last_skip = ""
         self.lost = 0
@@ -40,6 +41,12 @@ class StepCounters:
     def hardware(self) -> Mapping[str, Any]:
         """The summary's `scheme` and `devices`, as far as they are known."""
         return {}
+
+    def checkpoint_after(self, step: int, every: int) -> int:
+        return (max(step, self._no_checkpoint_until) // every + 1) * every
+
+    def skip_checkpoints(self, for_s: float) -> None:
+        """Only `StepEngine` leaves any out."""
 
     def state(self) -> dict[str, Any]:
         """Return the JSON-compatible counters. Call this between steps."""

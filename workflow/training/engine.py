@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -30,6 +31,8 @@ log = logging.getLogger(__name__)
 
 OVERHEAD = 0.02  # blocks are longer if their fixed cost would exceed this share of their time
 BLOCKS_AHEAD = 3  # the running one, the queued one, and one that is being drawn
+AHEAD_BYTES = 2**27  # of a shard's copied batches, per second of a block; new pages are expensive
+AHEAD_STEPS = 16  # which that limit always allows
 GROWTH = 8  # the most by which a block is longer than the one before
 SLOWDOWN = 4  # steps may take so many times as long as the last ones, without a timeout
 MAX_FAILURES = 12  # in a row and of unknown cause; they must also last for the run's patience
@@ -77,6 +80,7 @@ class StepEngine(StepRecorder):
         self._step_s = math.inf  # duration of a step, once it is known
         self._idle_since = time.monotonic()
         self._failures: list[float] = []  # times of unexplained ones since the last step
+        self._checkpoints_resume_at = math.inf
         self._errors = BlockErrors(driver, learners, group)
         self._rewound = False  # the learners have lost the steps since the checkpoint
         learners.on_rewound = self._note_rewound
@@ -86,6 +90,9 @@ class StepEngine(StepRecorder):
 
     def turn(self) -> None:
         """Start the next block if the learners and its first step's micro-batches are ready."""
+        if self._driver.dispatcher.now() >= self._checkpoints_resume_at:
+            self._checkpoints_resume_at = math.inf
+            self._no_checkpoint_until = min(self._no_checkpoint_until, self._sent_until)
         if self._group.busy():
             self._prefetch()
             self._queue()
@@ -210,8 +217,16 @@ class StepEngine(StepRecorder):
         wanted = wanted_s / review.step_s
         self._length = math.ceil(min(self.planner.max_steps, wanted, GROWTH * self._length))
 
+    def skip_checkpoints(self, for_s: float) -> None:
+        every = self._config.learners.checkpoint_every
+        # Where lost steps can be repeated exactly, that must remain so.
+        kept = self._history.capacity(self.feed.step_bytes)
+        skipped = max(0, kept - 2 * every) if kept >= every else sys.maxsize
+        self._no_checkpoint_until = self.steps + skipped if for_s else -1
+        self._checkpoints_resume_at = self._driver.dispatcher.now() + for_s
+
     def _next_checkpoint(self, after: int) -> int:
-        due = _next_multiple(after, self._config.learners.checkpoint_every)
+        due = self.checkpoint_after(after, self._config.learners.checkpoint_every)
         return min(due, self._config.limits.max_steps or due)
 
     def _next_pause(self) -> int:
@@ -223,16 +238,21 @@ class StepEngine(StepRecorder):
 
     def _block_length(self, first: int) -> int:
         """Divide the steps up to the next pause or validation evenly."""
-        stop = min(
-            self._next_pause(), _next_multiple(first, self._config.validation.evaluate_every)
-        )
+        # A checkpoint that is skipped also ends a block, so that none depends on the time.
+        periods = self._config.validation.evaluate_every, self._config.learners.checkpoint_every
+        stop = min(self._next_pause(), *(_next_multiple(first, every) for every in periods))
         longest = max(1, min(self._length, self._room() // 2))
         left = max(1, stop - first)
         return math.ceil(left / math.ceil(left / longest))
 
     def _room(self) -> int:
         """Return the number of steps whose batches may be drawn ahead."""
-        return int(STORE_SHARE * self._store_bytes / max(1, self.feed.step_bytes))
+        step_bytes = max(1, self.feed.step_bytes)
+        room = STORE_SHARE * self._store_bytes / step_bytes
+        if not self.feed.by_reference:
+            ample_bytes = AHEAD_BYTES * max(1.0, self.planner.block_s) * self._config.parts
+            room = min(room, max(AHEAD_STEPS, ample_bytes / step_bytes))
+        return int(room)
 
     def _prefetch(self) -> None:
         """Have the next blocks' batches drawn during this one, without enlarging a checkpoint."""

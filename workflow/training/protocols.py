@@ -89,6 +89,12 @@ class ModelTrainer(Trainer, Protocol):
     def drain(self) -> None:
         """Queue no further work, so that `between_steps` becomes true."""
 
+    def checkpoint_after(self, step: int, every: int) -> int:
+        """Return the first later step at which training pauses for a checkpoint."""
+
+    def skip_checkpoints(self, for_s: float) -> None:
+        """Leave out the checkpoints of the coming seconds."""
+
     def watch(self) -> None:
         """Check for timeouts."""
 

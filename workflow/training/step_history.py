@@ -37,10 +37,14 @@ class StepHistory:
     def add(self, record: StepRecord, prepared: PreparedStep, *, step_bytes: int) -> None:
         """Record a finished step."""
         self._records.append(record)
-        if len(self._records) * max(step_bytes, MIN_STEP_BYTES) <= self._budget_bytes:
+        if len(self._records) <= self.capacity(step_bytes):
             self._batches[record.step] = prepared
         else:
             self._batches.clear()
+
+    def capacity(self, step_bytes: int) -> int:
+        """Return the number of steps whose micro-batches can be kept."""
+        return int(self._budget_bytes / max(step_bytes, MIN_STEP_BYTES))
 
     def forget(self, *, before: int) -> None:
         """Drop the steps that a checkpoint covers."""

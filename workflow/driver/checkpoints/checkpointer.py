@@ -75,6 +75,7 @@ from workflow.utils.prefixes import with_prefixes
 log = logging.getLogger(__name__)
 
 WRITE_S = 0.2  # longest wait for a write between two passes of the loop, if training waits for it
+APART_S = 10.0  # the least time between checkpoints, unless their interval is set
 NODE_BYTES = 2**22  # of copied samples in a replay server; the driver writes less itself
 DIGEST = "digest"  # in `waiting`, until the majority's digest is known
 
@@ -164,13 +165,13 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
         # Otherwise the draws, or what the checkpoint decides, depend on the steps before it.
-        self._replay_leads = not (
-            self._inline
-            or self.best
-            or self._config.callbacks
-            or self._feed.wants_losses
-            or self._feed.pacing.most
+        is_neutral = not (
+            self.best or self._config.callbacks or self._feed.wants_losses or self._feed.pacing.most
         )
+        self._replay_leads = is_neutral and not self._inline
+        is_default = "checkpoint_every" not in self._config.learners.model_fields_set
+        self._apart_s = APART_S if is_neutral and is_default else 0.0
+        self._has_trained = False
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
         self._writing_step = steps
@@ -196,6 +197,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return bool(self._data.ingest.ready) or not self._data.ingest.over()
 
     def turn(self) -> None:
+        if not self._has_trained and self._training.steps > self.saved_step:
+            self._has_trained = True
+            self._training.skip_checkpoints(self._apart_s)
         if self._writing is not None and self.best:
             wait([self._writing], WRITE_S)
         super().turn()
@@ -294,12 +298,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def _overdue(self) -> bool:
         steps = self._training.steps
         retry = steps > self._writing_step and self.storage.retry_due()
-        return steps // self._every > self._taken or retry
+        due = self._training.checkpoint_after(self._taken * self._every, self._every)
+        return steps >= due or retry
 
     def _take_replay_early(self) -> None:
         """Let replay take its part of the next checkpoint, and draw for the steps after it."""
-        steps = self._training.steps
-        step = (steps // self._every + 1) * self._every
+        step = self._training.checkpoint_after(self._training.steps, self._every)
         if not self._replay_leads or self._busy() or self._overdue():
             return
         is_last = step >= (self._config.limits.max_steps or math.inf)
@@ -331,6 +335,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
         self._taken = data.step // self._every
+        self._training.skip_checkpoints(self._apart_s)
         source = self._learners.source() or self._learners.able()[0]
         request = request_state(self._executor, self._training, source.node)
         snapshot = RunSnapshot(
@@ -408,6 +413,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def _failed(self, snapshot: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
         if snapshot is self._snapshot:
             self._taken -= 1  # the next one is due at once
+            self._training.skip_checkpoints(0.0)
         super()._failed(snapshot, node, error)
         self._learners.lose(node, error)
         self._training.reducers.lose(node, error)

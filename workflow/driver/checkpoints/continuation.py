@@ -48,7 +48,7 @@ def finished_summary(folder: Path, config: Config) -> dict[str, Any] | None:
     if summary.get("signal") and summary.get("status") != "ended":
         return None
     before, now = (
-        dump_config(each.model_copy(update={"cluster": ClusterConfig()}))
+        dump_config(each.model_copy(update={"cluster": ClusterConfig()}), complete=True)
         for each in (load_config(folder / "config.yaml"), config)
     )
     return {**summary, "signal": None} if before == now else None

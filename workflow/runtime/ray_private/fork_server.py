@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 SERVER_MODULE = "workflow.runtime.ray_private.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
 READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
-MEMBERS = ("workflow.ingest.member_actor", "workflow.ensemble.producer_feed", "transforms.fields")
+MEMBERS = ("workflow.ingest.member_actor", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
-LEARNERS = (*SHARDS, "learners.peers.worker")
+LEARNERS = (*SHARDS, "learners.peers.worker", "workflow.training.validation.validator")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
 KERNELS = "workflow.kernels"
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
