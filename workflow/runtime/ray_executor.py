@@ -74,7 +74,7 @@ from workflow.runtime.ray_private import cluster_node, fork_server
 from workflow.runtime.ray_private.scheduling import on_node
 from workflow.runtime.ray_source import RaySource
 from workflow.runtime.ray_variables import START_S
-from workflow.runtime.relays import FEWEST, Invocation, RelayedCall, Relays
+from workflow.runtime.relays import FEWEST, Invocation, Outcomes, RelayedCall, Relays
 from workflow.stored import Source
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
@@ -169,10 +169,11 @@ class _Actor:
             raise
         resume_collection()
         self._heap = _Heap()
+        self._outcomes = Outcomes()
         self._meter = _Meter(name) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather` or other poll
 
-    def about(self, *tokens: Any) -> ProcessInfo:
+    def about(self) -> ProcessInfo:
         return replace(
             describe_process(),
             address=ray.util.get_node_ip_address(),  # type: ignore[no-untyped-call]
@@ -180,6 +181,11 @@ class _Actor:
             node_id=ray.get_runtime_context().get_node_id(),
             misplaced=self._misplaced,
         )
+
+    def invoke_once(self, numbered: tuple[int, Any], *payloads: Any) -> Any:
+        """Like `invoke`, for a relayed call."""
+        number, order = numbered
+        return self._outcomes.once(number, lambda: self.invoke(order, *payloads))
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
         """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`).
@@ -648,7 +654,8 @@ class RayExecutor:
         return node, first_call
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        reference = node.engine.about.remote(*self._relays.tokens(node))
+        self._relays.send_directly(node)
+        reference = node.engine.about.remote()
         return ActorFuture(node=node, method="start", reference=reference, payloads=())
 
     def call(
@@ -664,7 +671,8 @@ class RayExecutor:
         remote = node.engine.invoke
         if payloads:
             remote = remote.options(num_returns=1 + payloads)
-        refs = remote.remote(order, *given, *self._relays.tokens(node))
+        self._relays.send_directly(node)
+        refs = remote.remote(order, *given)
         reference, *rest = refs if payloads else (refs,)
         self._relays.note_direct(node, reference)
         return ActorFuture(node=node, method=method, reference=reference, payloads=tuple(rest))
@@ -711,6 +719,7 @@ class RayExecutor:
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
+        self._relays.watch()
         # The calls to a node's learners share a reference, which is slow to hash.
         refs = [*{id(call.reference): call.reference for call in calls}.values()]
         left_s = timeout_s

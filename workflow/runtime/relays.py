@@ -3,16 +3,21 @@
     driver ──one call──▶ relay ──one call each──▶ learners
 
 The driver still has a future for each learner. A relay replies once all have finished, or early if
-one has failed or is late. For the unfinished calls it then returns references, which the driver
-awaits itself. Faults therefore look the same as without a relay.
+one has failed or is late. The driver then sends the unfinished calls directly, as it does if the
+relay dies or hangs. Relayed calls are numbered, and a learner executes each only once. Faults
+therefore look the same as without a relay.
 
-Ray orders only the calls of one caller. A direct call and a relayed one to the same learner are
-ordered by a *token*: a small result of the earlier one, which the later one takes as an argument.
+Ray orders only the calls of one caller. A direct call therefore follows direct copies of the
+learner's pending relayed calls. A relayed one takes a small result of the last direct call as an
+argument, its *token*.
 """
 
 from __future__ import annotations
 
+import itertools
+import logging
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -23,6 +28,9 @@ import ray.exceptions
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.runtime.ray_private.scheduling import on_node
 
+log = logging.getLogger(__name__)
+
+SILENT_S = 4.0  # before a relay is asked whether it is alive, and again for its answer
 FEWEST = 4  # calls to one node that are worth a relay
 LATE_S = 0.25  # after the last result; less than the ranks get after one of them has timed out
 THREADS = 8  # more than the requests that can be pending at once
@@ -41,6 +49,29 @@ class Finished(NamedTuple):
     value: Any
 
 
+class Outcomes:
+    """A learner's record of its last relayed calls, each of which may arrive several times."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, Finished | Exception] = {}
+
+    def once(self, number: int, work: Callable[[], Any]) -> Any:
+        """Return the result of a call or raise its error. Nobody awaits a forgotten one."""
+        if number not in self._known:
+            if len(self._known) == THREADS:
+                if number < min(self._known):
+                    return None
+                del self._known[min(self._known)]
+            try:
+                self._known[number] = Finished(work())
+            except Exception as e:
+                self._known[number] = e
+        outcome = self._known[number]
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome.value
+
+
 class Relay:
     """The actor. It holds only the handles of the learners."""
 
@@ -54,8 +85,8 @@ class Relay:
 
     def forward(
         self, number: int, actors: Mapping[str, Any], calls: Mapping[str, Invocation]
-    ) -> tuple[None, dict[str, Any]]:
-        """Make calls, and return a token and, by name, `Finished` or the reference of each.
+    ) -> dict[str, Finished]:
+        """Make calls, and return the results of those that succeed in time, by name.
 
         Args:
             number: Counts the requests, which different threads execute.
@@ -67,11 +98,11 @@ class Relay:
             self._next += 1
             self._turn.notify_all()
             self._actors |= actors
-            outcomes = {
-                name: self._actors[name].invoke.remote(call.order, *call.references)
+            pending = {
+                self._actors[name].invoke_once.remote(call.order, *call.references): name
                 for name, call in calls.items()
             }
-        pending = {reference: name for name, reference in outcomes.items()}
+        outcomes = {}
         timeout_s = None
         while pending and (done := ray.wait([*pending], timeout=timeout_s)[0]):
             try:
@@ -79,7 +110,7 @@ class Relay:
             except ray.exceptions.RayError:
                 break
             timeout_s = LATE_S
-        return None, outcomes
+        return outcomes
 
 
 def start_relay(node_id: str) -> Any:
@@ -95,7 +126,9 @@ class _Connection:
     """The driver's view of a relay. Ray ends the actor with the last reference to this."""
 
     actor: Any
-    starting: Any  # the reference of `Relay.ready`, until that has completed
+    probe: Any  # the reference of the last `Relay.ready`
+    is_ready: bool = False
+    silent_since: float = 0.0  # its last answer, or the last question to it
     requests: int = 0
     known: dict[str, ActorHandle] = field(default_factory=dict)  # whose handles it has
 
@@ -105,7 +138,9 @@ class RelayedCall(ActorFuture):
     """A call through a relay. Its `reference` is that of the whole reply, until that is opened."""
 
     request: _Request | None = field(repr=False)
-    relay: _Connection = field(repr=False)  # which owns the reference of an unfinished call
+    relay: _Connection = field(repr=False)
+    invocation: Invocation | None = field(repr=False)  # until the reply is opened
+    direct: Any = field(default=None, repr=False)  # the reference of its direct copy
     finished: Finished | None = field(default=None, repr=False)
 
 
@@ -113,7 +148,6 @@ class RelayedCall(ActorFuture):
 class _Request:
     """One call to a relay."""
 
-    token: Any
     reply: Any
     calls: list[RelayedCall] = field(default_factory=list)
 
@@ -128,8 +162,10 @@ class Relays:
     def __init__(self, start: Callable[[str], Any] = start_relay) -> None:
         self._start = start
         self._relays: dict[str, _Connection] = {}  # by node ID
-        self._relayed: dict[ActorHandle, RelayedCall] = {}  # the last call, if it was relayed
-        self._direct: dict[ActorHandle, Any] = {}  # the reference of the last call otherwise
+        self._requests: list[_Request] = []  # whose reply has not been opened
+        self._numbers = itertools.count()
+        self._relayed: dict[ActorHandle, list[RelayedCall]] = {}  # those that await their reply
+        self._direct: dict[ActorHandle, Any] = {}  # the reference of the last direct call
 
     def is_ready(self, node_id: str, may_start: Callable[[], bool]) -> bool:
         """Return whether a node's relay is running. Start it if there is none."""
@@ -139,13 +175,13 @@ class Relays:
             actor = self._start(node_id)
             self._relays[node_id] = _Connection(actor, actor.ready.remote())
         relay = self._relays[node_id]
-        if relay.starting is not None and ray.wait([relay.starting], timeout=0)[0]:
+        if not relay.is_ready and ray.wait([relay.probe], timeout=0)[0]:
             try:
-                ray.get(relay.starting)
+                ray.get(relay.probe)
             except ray.exceptions.RayError:
                 return False  # the node's learners are called directly
-            relay.starting = None
-        return relay.starting is None
+            relay.is_ready = True
+        return relay.is_ready
 
     def send(
         self, node_id: str, method: str, calls: Mapping[ActorHandle, Invocation]
@@ -155,14 +191,15 @@ class Relays:
         new = {node.name: node for node in calls if relay.known.get(node.name) is not node}
         relay.known |= new
         busy = self._busy(calls)
+        number = next(self._numbers)
+        calls = {node: call._replace(order=(number, call.order)) for node, call in calls.items()}
         named = {}
         for node, call in calls.items():
             # The direct call itself is no token, because its error would fail this one too.
             tokens = [node.engine.about.remote()] if node in busy else []
             named[node.name] = Invocation(call.order, [*call.references, *tokens])
         handles = {name: node.engine for name, node in new.items()}
-        forward = relay.actor.forward.options(num_returns=2)
-        request = _Request(*forward.remote(relay.requests, handles, named))
+        request = _Request(relay.actor.forward.remote(relay.requests, handles, named))
         relay.requests += 1
         request.calls = [
             RelayedCall(
@@ -172,10 +209,13 @@ class Relays:
                 payloads=(),
                 request=request,
                 relay=relay,
+                invocation=calls[node],
             )
             for node in calls
         ]
-        self._relayed |= zip(calls, request.calls, strict=True)
+        for sent in request.calls:
+            self._relayed.setdefault(sent.node, []).append(sent)
+        self._requests.append(request)
         return request.calls
 
     def _busy(self, nodes: Mapping[ActorHandle, Invocation]) -> set[ActorHandle]:
@@ -186,46 +226,78 @@ class Relays:
         _, pending = ray.wait([*last], num_returns=len(last), timeout=0, fetch_local=False)
         return {last[reference] for reference in pending}
 
-    def tokens(self, node: ActorHandle) -> list[Any]:
-        """Return what a direct call to an actor has to wait for."""
-        call = self._relayed.get(node)
-        return [call.request.token] if call and call.request else []
+    def send_directly(self, node: ActorHandle, until: RelayedCall | None = None) -> None:
+        """Copy an actor's pending relayed calls, so that a direct call cannot overtake them."""
+        for call in self._relayed.get(node, ()):
+            if call.direct is None and call.invocation is not None:
+                order, references = call.invocation
+                call.direct = self._direct[node] = node.engine.invoke_once.remote(
+                    order, *references
+                )
+            if call is until:
+                break
 
     def note_direct(self, node: ActorHandle, reference: Any) -> None:
         """Record a direct call to an actor."""
-        if self._relays and node.kind == "learner":
+        if node.kind == "learner" and (self._relays or node in self._direct):
             self._direct[node] = reference
 
     def open(self, call: RelayedCall) -> None:
         """Wait for the relay's reply to a call, and pass its contents to all that it concerns."""
-        request = call.request
-        if request is None:
-            return
-        try:
-            outcomes = ray.get(request.reply)
-        except ray.exceptions.RayError:  # each call fails with this error
-            self._retire(call.relay)
-            outcomes = {}
-        for each in request.calls:
-            each.request = None
-            outcome = outcomes.get(each.node.name, request.reply)
-            if isinstance(outcome, Finished):
-                each.finished = outcome
+        while (request := call.request) is not None:
+            try:
+                outcomes = ray.get(request.reply, timeout=LATE_S)
+            except ray.exceptions.GetTimeoutError:
+                self.watch()
+            except ray.exceptions.RayError:
+                self._retire(call, "died")
             else:
-                each.reference = outcome
+                call.relay.silent_since = time.monotonic()
+                self._settle(request, outcomes)
+
+    def watch(self) -> None:
+        """Retire the relays that have work and do not answer."""
+        now = time.monotonic()
+        for request in [*self._requests]:
+            call = request.calls[0]
+            relay = call.relay
+            if call.request is None or now < max(relay.silent_since, call.made_at) + SILENT_S:
+                continue
+            if ray.wait([request.reply], timeout=0)[0]:  # the driver may have given up its calls
+                self.open(call)
+            elif ray.wait([relay.probe], timeout=LATE_S)[0]:
+                relay.probe = relay.actor.ready.remote()
+                relay.silent_since = now
+            else:
+                self._retire(call, "does not answer")
+
+    def _settle(self, request: _Request, outcomes: Mapping[str, Finished]) -> None:
+        self._requests.remove(request)
+        for call in request.calls:
+            call.finished = outcomes.get(call.node.name)
+            if call.finished is None:
+                self.send_directly(call.node, until=call)
+                call.reference = call.direct
+            call.request = call.invocation = None
+            self._relayed[call.node].remove(call)
+            if not self._relayed[call.node]:
+                del self._relayed[call.node]
+
+    def _retire(self, call: RelayedCall, why: str) -> None:
+        """Ask a relay's learners directly. The next call to their node starts another relay."""
+        log.warning("The relay on %s %s. Its learners are asked directly.", call.node.host, why)
+        relay = call.relay
+        self._relays = {node: other for node, other in self._relays.items() if other is not relay}
+        for request in [one for one in self._requests if one.calls[0].relay is relay]:
+            self._settle(request, {})
 
     def forget(self, node: ActorHandle) -> None:
-        """Drop an actor that is being killed. If its relay has not replied, that may be why."""
+        """Drop an actor that is being killed."""
         self._direct.pop(node, None)
-        call = self._relayed.pop(node, None)
-        if call and call.request and not ray.wait([call.request.token], timeout=0)[0]:
-            self._retire(call.relay)
-
-    def _retire(self, relay: _Connection) -> None:
-        self._relays = {node: other for node, other in self._relays.items() if other is not relay}
 
     def close(self) -> None:
         """End all relays."""
         self._relays.clear()
         self._relayed.clear()
+        self._requests.clear()
         self._direct.clear()

@@ -89,12 +89,29 @@ def test_order_errors_and_faults(cluster):
     assert [executor.result(call)[-1] for call in calls[1:]] == ["h"] * 3
 
 
-def test_the_calls_of_a_dead_relay_fail_and_later_ones_bypass_it(cluster):
+@pytest.mark.parametrize("delay_s", [None, 0.5], ids=["idle", "busy"])
+@pytest.mark.parametrize("sign", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_failed_relay_is_named_and_replaced_and_costs_no_call(
+    cluster, monkeypatch, caplog, sign, delay_s
+):
+    monkeypatch.setattr("workflow.runtime.relays.SILENT_S", 1.0)
     executor, nodes = cluster
+    ((node_id, relay),) = executor._relays._relays.items()
+    pid = ray.get(relay.actor.__ray_call__.remote(lambda _: os.getpid()))
+    if delay_s is None:
+        os.kill(pid, sign)
     calls = note(executor, nodes, "a", 1.0)
-    ray.kill(calls[0].relay.actor)
-    for call in completed(executor, calls, 4):
-        with pytest.raises(NodeLost):
-            executor.result(call)
-    later = call_each(executor, "note", [(node, ["b"]) for node in nodes])
-    assert [executor.result(call)[-1] for call in later] == ["b"] * 4
+    calls += [executor.call(nodes[0], "note", "b"), *note(executor, nodes, "c")]
+    if delay_s is not None:
+        time.sleep(delay_s)
+        os.kill(pid, sign)
+    completed(executor, calls, 9)
+    found = ["".join(executor.result(call)) for call in calls]
+    assert found == [*4 * ["a"], "ab", "abc", *3 * ["ac"]]
+    assert caplog.text.count("The relay on") == 1
+    if sign == signal.SIGSTOP:  # it now makes its calls a second time
+        os.kill(pid, signal.SIGCONT)
+    while not executor._relays.is_ready(node_id, lambda: True):
+        time.sleep(0.05)
+    found = ["".join(executor.result(call)) for call in note(executor, nodes, "d")]
+    assert found == ["abcd", *3 * ["acd"]]
