@@ -7,17 +7,20 @@ ended. The pickles are never in a run folder or an export, which may come from s
 
 from __future__ import annotations
 
+import dis
 import hashlib
 import io
 import logging
 import os
 import pickle
+import pickletools
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -29,9 +32,11 @@ VERSION = 1
 PACKAGE = "__main__"
 USE = re.compile(rf"{PACKAGE}\.([0-9a-f]{{16}}):(\w+)")
 COPY = "learners.state.snapshots:copy_network"  # loaded by name, as it needs PyTorch
+OBSERVERS = ("callbacks", "loggers")  # config keys whose objects do not determine the model
 LARGE_BYTES = 2**28
 
 _originals: dict[object, tuple[str, Any]] = {}  # with their last names, in the order of saving
+_changeable: set[object] = set()  # keys of those that use global values
 _loaded: WeakValueDictionary[str, Any] = WeakValueDictionary()
 _class_names: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
@@ -61,12 +66,10 @@ def save(value: Any, where: str) -> str:
     Raises:
         ConfigError: It cannot be pickled, or the folder cannot be written.
     """
-    import cloudpickle
-
     label = re.sub(r"\W", "", getattr(value, "__name__", type(value).__name__))
     try:
         saved = _for_training(value) if is_module(value) else value
-        content = cloudpickle.dumps(saved)
+        content, uses_globals = _pickled(saved)
     except Exception as e:  # the object's own code can raise anything
         raise ConfigError(
             f"{where}: {label} cannot be sent to other processes ({e}). Create such values inside "
@@ -81,7 +84,53 @@ def save(value: Any, where: str) -> str:
     key = (type(value),) if is_module(value) else id(value)
     _originals.pop(key, None)
     _originals[key] = use, saved
+    if uses_globals and not where.startswith(OBSERVERS):
+        _changeable.add(key)
     return _named(saved, use)
+
+
+def forget_changeable() -> None:
+    """End a run. From now on, objects that a later cell could change come from their copies."""
+    while _changeable:
+        _originals.pop(_changeable.pop(), None)
+
+
+def _pickled(value: Any) -> tuple[bytes, bool]:
+    """Pickle an object, and say whether its code reads a notebook's variables or definitions."""
+    import cloudpickle
+
+    used: list[object] = []
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, part: object) -> object:
+            reduced = super().reducer_override(part)
+            if isinstance(part, FunctionType) and reduced is not NotImplemented:
+                known = part.__globals__
+                used.extend(known[name] for name in _globals_of(part.__code__) if name in known)
+            return reduced
+
+    file = io.BytesIO()
+    Pickler(file).dump(value)
+    return file.getvalue(), not all(isinstance(one, ModuleType) for one in used)
+
+
+def _globals_of(code: CodeType) -> Iterator[str]:
+    yield from (one.argval for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL")
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _globals_of(inner)
+
+
+def modules_of(use: str) -> set[str]:
+    """Return the loaded modules that a saved object names."""
+    with suppress(OSError, ValueError):
+        operations = pickletools.genops(_file(use).read_bytes())
+        return {text for _, text, _ in operations if isinstance(text, str) and text in sys.modules}
+    return set()
+
+
+def _file(use: str) -> Path:
+    return folder() / f"{use.partition(':')[0].partition('.')[2]}.pickle"
 
 
 def _for_training(module: Any) -> Any:
@@ -141,8 +190,8 @@ def _named(value: Any, use: str) -> str:
 
 
 def _read(use: str, where: str) -> Any:
-    module, _, label = use.partition(":")
-    file = folder() / f"{module.partition('.')[2]}.pickle"
+    label = use.partition(":")[2]
+    file = _file(use)
     try:
         content = file.read_bytes()
     except OSError as e:

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,7 @@ from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.runtime.ray_private import fork_server
+from workflow.saved_objects import forget_changeable
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
@@ -103,8 +104,11 @@ def _planned(
     config: ConfigLike, *overrides: str, inline: bool, saved: LoadedCheckpoint | None = None
 ) -> Iterator[Plan]:
     """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
-    loaded = load_config(config, *overrides)
-    with nullcontext() if inline else fork_server.for_learners(loaded):
+    with ExitStack() as stack:
+        stack.callback(forget_changeable)
+        loaded = load_config(config, *overrides)
+        if not inline:
+            stack.enter_context(fork_server.for_learners(loaded))
         if saved is not None:
             keep_stored_text([loaded.learners.model, loaded.transforms.chain], saved.facts["kept"])
         if saved is not None and any("unroll" in override for override in overrides):

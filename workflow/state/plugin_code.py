@@ -10,9 +10,11 @@ import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
+from workflow import saved_objects
 from workflow.plugins import SHIPPED, with_module_name
 
 log = logging.getLogger(__name__)
@@ -21,9 +23,6 @@ KEY = "code"  # of checkpoint.json and of an export's header
 FOLDER = "code"  # in a run folder
 OWN = {*SHIPPED, "billow", "benchmarks"}
 REFERENCE = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_][\w.]*")
-IMPORT = re.compile(
-    r"^\s*(?:from\s+(\.*)([\w.]*)\s+)?import\s+\(?([\w.,\s]+?)\)?\s*(?:#.*)?$", re.M
-)
 LIBRARIES = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
 
 
@@ -37,24 +36,47 @@ def references(value: Any) -> Iterator[str]:
 
 
 def user_files(specs: Any) -> dict[str, Path]:
-    """Return the files, by module, of the user's loaded plug-ins and of what they import."""
+    """Return the files, by module, of the user's plug-ins and of what they import."""
     waiting = [use.partition(":")[0] for use in references(specs)]
+    for use in filter(saved_objects.is_saved, references(specs)):
+        waiting += saved_objects.modules_of(use) - {saved_objects.PACKAGE}
     found: dict[str, Path] = {}
     while waiting:
         name = waiting.pop()
         if name in found or (file := _file_of(name)) is None:
             continue
         found[name] = file
-        for dots, origin, names in IMPORT.findall(file.read_text(errors="replace")):
-            package = (sys.modules[name].__package__ or "").rsplit(".", len(dots) - 1)[0]
-            base = ".".join(filter(None, [package if dots else "", origin]))
-            waiting += [base, *(f"{base}.{n}".lstrip(".") for n in re.findall(r"[\w.]+", names))]
+        waiting += _imports(name, file)
     return found
 
 
+def _imports(module: str, file: Path) -> Iterator[str]:
+    """Yield a module's packages, and all that it may import, also inside its functions."""
+    package = module.split(".")[: None if file.stem == "__init__" else -1]
+    yield from (".".join(package[: end + 1]) for end in range(len(package)))
+    with suppress(SyntaxError, ValueError):  # it was edited after its import
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                parents = package[: len(package) + 1 - node.level] if node.level else []
+                base = ".".join(filter(None, [*parents, node.module]))
+                yield from (base, *(f"{base}.{alias.name}" for alias in node.names))
+
+
+def _locate(module: str) -> tuple[str | None, Any]:
+    """Return a module's file and the folders of its submodules, without importing anything."""
+    if module in sys.modules:
+        known = getattr(sys.modules[module], "__dict__", {})
+        return known.get("__file__"), known.get("__path__", ())
+    parent, _, name = module.rpartition(".")
+    spec = PathFinder.find_spec(name, [*_locate(parent)[1]] if parent else sys.path)
+    return (spec.origin, spec.submodule_search_locations or ()) if spec else (None, ())
+
+
 def _file_of(module: str) -> Path | None:
-    """Return the source of a loaded module, unless it is installed or Billow's."""
-    name = getattr(sys.modules.get(module), "__file__", None) or ""
+    """Return the source of a module, unless it is installed or Billow's."""
+    name = _locate(module)[0] or ""
     file = Path(name)
     is_installed = name.startswith(LIBRARIES) or {"site-packages", "dist-packages"} & {*file.parts}
     is_users = module.partition(".")[0] not in OWN and not is_installed
@@ -85,7 +107,7 @@ def copy_code(specs: Any, run: Path) -> None:
 
 
 def changed_files(facts: Mapping[str, Any]) -> list[Path]:
-    """Return the loaded files that differ from those of a checkpoint or an export."""
+    """Return the files that differ from those of a checkpoint or an export."""
     known = facts.get(KEY, {}).get("files", {})
     files = ((_file_of(module), digest) for module, digest in known.items())
     return [file for file, digest in files if file and _digest(file.read_bytes()) != digest]

@@ -184,7 +184,7 @@ def mine(monkeypatch):
     Path("models").mkdir()
     Path("models/by_file.py").write_text(MINE)
     yield
-    for name in ("models", "models.by_file"):
+    for name in [name for name in sys.modules if name.partition(".")[0] == "models"]:
         sys.modules.pop(name, None)
 
 
@@ -224,3 +224,44 @@ def test_a_breakpoint_gets_the_terminal_also_after_a_start_of_ray(mine, ray_sess
             terminal.read_until()
     summary = json.loads(Path("run/summary.json").read_text())
     assert (summary["status"], summary["restarts"]) == ("ended", 0)
+
+
+CELL = """
+import torch
+DT = {dt}
+class Net(torch.nn.Conv1d):
+    def __init__(self):
+        super(Net, self).__init__(1, 1, 1)
+    def forward(self, x):
+        return sum(DT * y for y in [super(Net, self).forward(x)])
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("network", ["Net", "Net()"])
+def test_a_model_does_not_follow_a_cell_that_runs_again(network):
+    notebook = {"__name__": "__main__"}
+    exec(CELL.format(dt=1.0), notebook)
+    settings = kit.config(eval(network, notebook))
+    whole = kit.run(settings, "limits.max_steps=6", out="whole")
+    kit.run(settings, "limits.max_steps=3")
+    held, x = kit.load(), np.full((1, 1, 16), 310.0)
+    before = held(x)
+    exec(CELL.format(dt=0.1), notebook)
+    np.testing.assert_array_equal([held(x), kit.load()(x)], [before, before])
+    resumed = billow.resume("run", "limits.max_steps=6", inline=True).summary
+    assert resumed["weights_digest"] == whole["weights_digest"]
+
+
+@pytest.mark.parametrize("from_notebook", [False, True])
+def test_the_copy_of_the_code_has_all_that_the_model_imports(mine, from_notebook):
+    needed = ["__init__.py", "star.py", "listed.py", "second.py", "deep/late.py", "by_file.py"]
+    Path("models/deep").mkdir()
+    for name in [*needed, "unused.py"]:
+        Path("models", name).touch()
+    imports = "from .star import *; from . import (  # two\n listed,\n second as other)\n"
+    Path("models/by_file.py").write_text(imports + MINE + "def f(): import models.deep.late")
+    network = plugins.load("models.by_file:network", "")
+    kit.run(kit.config((lambda: network()) if from_notebook else network), "limits.max_steps=1")
+    copy = Path("run/code/models")
+    assert {str(file.relative_to(copy)) for file in copy.rglob("*.py")} == {*needed}
