@@ -4,34 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+import google_crc32c
 import numpy as np
 from blake3 import blake3
 
 from workflow.types import Array
 
-VALUES = 2048  # of each array; hashing all of them would slow the ingest of large fields
+VALUES = 2048  # of a large array that are hashed, together with a faster checksum of all
 CAPACITY = 2**16  # fingerprints that are kept of a run
 UNKNOWN = 0
 TRAINED = "trained"  # key of the validation state in a checkpoint
 
 
 def fingerprint(arrays: Mapping[str, Array], static: Collection[str] = ()) -> int:
-    """Hash evenly spread values of a frame's arrays, except for those of its `static` records.
+    """Hash all values of a frame's arrays, except for those of its `static` records.
 
-    Arrays in which these values are all alike say nothing. If all are so, the result is UNKNOWN.
+    The result is UNKNOWN if every array is uniform, as many different simulations begin so.
     """
-    parts = []
+    hashed = blake3()
+    varies = False
     for path in sorted(arrays):
-        array = arrays[path]
         if path in static or path.partition("/")[0] in static:
             continue
-        step = array.size // VALUES | 1
-        values = (
-            array.ravel()[::step] if array.flags.c_contiguous else array.flat[::step]
-        ).tobytes()
-        if values != values[: array.itemsize] * (len(values) // array.itemsize):
-            parts.append(values)
-    return int.from_bytes(blake3(b"".join(parts)).digest(8), "little") if parts else UNKNOWN
+        flat = np.ascontiguousarray(arrays[path]).reshape(-1)
+        step = flat.size // VALUES | 1
+        values = flat[::step].tobytes()
+        hashed.update(values)
+        varies = varies or values != values[: flat.itemsize] * (len(values) // flat.itemsize)
+        if step > 1:
+            hashed.update(google_crc32c.value(flat).to_bytes(4))
+            varies = varies or bool((flat != flat[0]).any())
+    return int.from_bytes(hashed.digest(8), "little") if varies else UNKNOWN
 
 
 class TrainedFrames:

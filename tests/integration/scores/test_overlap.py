@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from torch import nn
 
 import billow
 from tests.integration.contract.kit import config, run, save, waves, write
@@ -74,3 +75,30 @@ def test_a_long_run_keeps_the_same_share_of_its_samples_in_any_order(monkeypatch
         backwards.add([last])
     assert forwards.state().tolist() == backwards.state().tolist() == sorted(known)[:100]
     assert forwards.count([*known, fingerprints.UNKNOWN, min(known) + 1]) == 100
+
+
+@pytest.mark.parametrize("background", [np.zeros, np.arange])
+def test_every_value_counts(background):
+    frames = [{"u": background(10**5) + (np.arange(10**5) == cell)} for cell in range(1, 9)]
+    frames += [frames[0] | {"v": np.full(4, level)} for level in (1.0, 2.0)]
+    assert len({*map(fingerprint, frames)} - {fingerprints.UNKNOWN}) == len(frames)
+
+
+def same_start(seed, rate):
+    for step in range(5):
+        yield {"u": np.exp(-rate * step * np.arange(8)) + np.arange(8)}
+
+
+def test_equal_fields_with_other_parameters_are_other_samples():
+    source = ensemble(6, same_start)
+    source["ensemble"]["parameters"] = {"rate": [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]}
+    settings = config(source)
+    settings["transforms"]["chain"] = [
+        {"use": "transforms.fields:Channels", "records": ["u"], "name": "target"},
+        {"use": "transforms.fields:Parameters", "name": "input", "time": True},
+    ]
+    settings["learners"]["model"]["network"] = nn.Sequential(
+        nn.Linear(2, 8), nn.Unflatten(1, (1, 8))
+    )
+    found = run(settings)["validation"]
+    assert found["samples"] > found["in_training_data"] == 0

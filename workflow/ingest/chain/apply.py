@@ -214,7 +214,13 @@ def _apply_last(
 
 def _fingerprint(chain: Sequence[Transform], frame: Frame) -> int:
     static = {record for stage in chain for record in abilities.static_records(stage)}
-    return fingerprints.fingerprint(frame.arrays, static)
+    numbers: dict[str, float] = {}  # that reach the model
+    for stage in chain:
+        if supports(stage, abilities.NamesParameters):
+            numbers |= frame.parameters
+            numbers |= {"": frame.time_s} if getattr(stage, "time", False) else {}
+    given = {f":{name}": np.array(value, np.float32) for name, value in numbers.items()}
+    return fingerprints.fingerprint({**frame.arrays, **given}, static)
 
 
 def _apply_stages(
