@@ -12,9 +12,9 @@ This file has the training step. Building, saving and loading are in
 from __future__ import annotations
 
 import gc
-import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import compress
 from typing import Any
@@ -24,12 +24,13 @@ import torch
 from torch import Tensor
 
 from learners.data.prefetch import PrefetchedBatch
-from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit
+from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit, update_seed
 from learners.protocols import DecaysWeights, Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.reducers.replica import find_by_digest
 from learners.replica.attack_hooks import AttackHooks
 from learners.replica.model_replica import SKIPPED as SKIPPED
+from learners.replica.side_effects import parameters_preserved, require_equal_writes
 from learners.replica.validation import ValidatingReplica
 from learners.runtime.environment import deterministic_torch, fingerprint
 from learners.state.buffers import Buffers
@@ -45,8 +46,6 @@ from workflow.protocols import LAST_STEP as LAST_STEP
 from workflow.protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update
 from workflow.utils.tracebacks import describe_error
-
-log = logging.getLogger(__name__)
 
 LARGE = 2**24  # values in a gradient, from which freeing memory is worth some time
 WRAPPERS = ("gradient", "vote", "basis", "apply")  # of `backward` and `step`
@@ -192,7 +191,8 @@ class TorchLearner(ValidatingReplica):
         """
         layout = self._layout
         flat = flat.to(self.device)
-        with deterministic_torch(self._threads):
+        seed = update_seed(self._seed, step)
+        with deterministic_torch(self._threads), seeded_rng(seed, self.device):
             gradients = self._optimizer_plugin.clip(flat[: layout.gradient_size])
             layout.set_gradients(flat, gradients, all_used=self.all_used)
             self.all_used = False
@@ -213,7 +213,6 @@ class TorchLearner(ValidatingReplica):
             out = torch.empty(self.size, dtype=torch.float32, device=self.device)
         # Buffers change only in `step`, by the mean of the changes that are recorded here.
         buffer_changes = out[layout.buffer_offset :] if self.size > layout.buffer_offset else None
-        versions = [parameter._version for parameter in self._parameters.values()]
         with (
             self._model_kernels(strict=self.strict),
             seeded_rng(batch.seed, self.device),
@@ -231,7 +230,7 @@ class TorchLearner(ValidatingReplica):
         numbers = read_numbers([*terms.values(), *flags.values()])
         losses = dict(zip(terms, numbers[: len(terms)], strict=True))
         changed_buffers = list(compress(flags, numbers[len(terms) :]))
-        self._check_side_effects(versions, changed_buffers, unused)
+        self._check_side_effects(changed_buffers, unused)
         return losses, out
 
     def _inputs(self, batch: Batch) -> dict[str, Tensor]:
@@ -254,18 +253,13 @@ class TorchLearner(ValidatingReplica):
                 return network, layout, Buffers(network)
         return self._network, self._layout, self._buffers
 
-    def _check_side_effects(
-        self, versions: Sequence[int], changed_buffers: Sequence[str], unused: Sequence[int]
-    ) -> None:
+    def _check_side_effects(self, changed_buffers: Sequence[str], unused: Sequence[int]) -> None:
         """Raise ConfigError if a forward pass had effects that the flat gradient does not carry.
 
         Args:
-            versions: The parameters' version counters before the pass.
             changed_buffers: The names of buffers that changed although they must not.
             unused: The indices of the parameters that got no gradient.
         """
-        if self.last_step < 0:
-            self._warn_of_changed_parameters(versions)
         if changed_buffers:
             setting = self._gradients_only or "The model's gradients_only"
             raise refusal(setting, f"buffers that change, such as '{changed_buffers[0]}'")
@@ -273,14 +267,20 @@ class TorchLearner(ValidatingReplica):
             name = list(self._parameters)[unused[0]]
             raise refusal(self._gradients_only, f"weight decay with the unused parameter '{name}'")
 
-    def _warn_of_changed_parameters(self, versions: Sequence[int]) -> None:
-        for (name, parameter), version in zip(self._parameters.items(), versions, strict=True):
-            if parameter._version != version:
-                log.warning(
-                    "learners.model: forward changes the parameter '%s' in place. If the change "
-                    "depends on the data, the learners will diverge and the run will fail.",
-                    name,
-                )
+    def trying(self, batch: Batch) -> AbstractContextManager[None]:
+        """Return the context for a gradient that belongs to no training step."""
+        self.prepare(batch.arrays)
+        return parameters_preserved(self._network, attributes=True)
+
+    def require_equal_writes(self, batch: Batch, passes: Collection[int]) -> None:
+        """See `learners.replica.side_effects.require_equal_writes`."""
+
+        def forward(network: torch.nn.Module, arrays: Mapping[str, Array]) -> object:
+            tensors = self._tensors(arrays, where="trial", step=batch.step)
+            return loss_terms(self._model, network, tensors, torch.Generator().manual_seed(0))
+
+        with deterministic_torch(self._threads):
+            require_equal_writes(self._network, forward, batch.arrays, passes)
 
     def _decays_weights(self) -> bool:
         plugin = self._optimizer_plugin

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import random
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -33,6 +34,8 @@ MAX_PARAMETERS = 2**31
 
 T = TypeVar("T")
 
+_spare_generators: list[np.random.BitGenerator] = []  # swapping one is faster than saving its state
+
 
 def build_network(model: Model, seed: int) -> nn.Module:
     """Build the network with initial weights and constants that depend only on the seed.
@@ -44,7 +47,9 @@ def build_network(model: Model, seed: int) -> nn.Module:
         ConfigError: The model does not build a module with parameters.
     """
     own = getattr(model, "network_seed", None)
-    with _seeded_everywhere(seed if own is None else own):
+    seed = seed if own is None else own
+    with torch.random.fork_rng(devices=[]), _seeded_outside_torch(seed):
+        torch.manual_seed(seed)
         network = model.build()
     if not isinstance(network, nn.Module) or not list(network.parameters()):
         raise ConfigError(
@@ -52,23 +57,29 @@ def build_network(model: Model, seed: int) -> nn.Module:
             f"{type(network).__name__}."
         )
     network = unwrap_compiled(network)
+    left_in_eval = {module for module in network.modules() if not module.training}
+    if network.training:
+        network.train()  # as a loop begins; an own `train` may freeze some layers
+    _set_modes({m: m.training and m not in left_in_eval for m in network.modules()})
     remember_constants(network)
     return network
 
 
 @contextmanager
-def _seeded_everywhere(seed: int) -> Iterator[None]:
-    """Temporarily seed the global generators of torch, NumPy and Python."""
-    numpy_state, python_state = np.random.get_state(), random.getstate()
+def _seeded_outside_torch(seed: int) -> Iterator[None]:
+    """Temporarily seed the global generators of NumPy and Python."""
+    numpy: Any = np.random
+    outer, python_state = numpy.get_bit_generator(), random.getstate()
+    own = _spare_generators.pop() if _spare_generators else np.random.MT19937()
     try:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            np.random.seed(seed % 2**32)
-            random.seed(seed)
-            yield
+        numpy.set_bit_generator(own)
+        numpy.seed(seed % 2**32)
+        random.seed(seed)
+        yield
     finally:
-        np.random.set_state(numpy_state)
+        numpy.set_bit_generator(outer)
         random.setstate(python_state)
+        _spare_generators.append(own)
 
 
 @contextmanager
@@ -134,9 +145,9 @@ def _leaves_device_open(model: Any) -> bool:
 
 @contextmanager
 def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
-    """Temporarily seed torch's default generators, which dropout uses, for example.
+    """Temporarily seed the global generators of torch, NumPy and Python.
 
-    They get `seed ^ 1`, to be independent of the latent generator, which uses `seed`.
+    Torch's get `seed ^ 1`, to be independent of the latent generator, which uses `seed`.
     """
     # Avoid torch.manual_seed, which takes a third as long as computing a small gradient.
     generators = [torch.default_generator]
@@ -146,22 +157,41 @@ def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
     try:
         for generator in generators:
             generator.manual_seed(seed ^ 1)
-        yield
+        with _seeded_outside_torch(seed ^ 2):  # with torch's seed, NumPy would draw the same bits
+            yield
     finally:
         for generator, state in zip(generators, states, strict=True):
             generator.set_state(state)
 
 
+def update_seed(seed: int, step: int) -> int:
+    """Return the seed for an optimizer that draws noise, from that of the run."""
+    return zlib.crc32(f"{seed}/{step}".encode())
+
+
 @contextmanager
 def eval_mode(network: nn.Module) -> Iterator[None]:
     """Temporarily put the network in eval mode, then restore each module's mode."""
-    modes = [(module, module.training) for module in network.modules()]
+    modes = {module: module.training for module in network.modules()}
     network.eval()
     try:
         yield
     finally:
-        for module, mode in modes:
+        _set_modes(modes)
+
+
+def _set_modes(modes: Mapping[nn.Module, bool]) -> None:
+    """Call each module's own `train`, parents first. It may unfold weights or clear a cache."""
+    for module, mode in modes.items():
+        if module.training != mode:
+            module.train(mode)
             module.training = mode
+
+
+def for_inference(network: nn.Module) -> nn.Module:
+    """Put a network in eval mode and return it, which its own `train` need not do."""
+    network.eval()
+    return network
 
 
 def infer(compute: Callable[[], T]) -> T:

@@ -41,6 +41,7 @@ from learners.inference.rollout import input_frames, roll_out
 from learners.inference.self_check import verify, verify_weights
 from learners.networks import (
     build_network,
+    for_inference,
     infer,
     loss_terms,
     on_available_device,
@@ -55,7 +56,7 @@ from workflow.compat import canonical_specs
 from workflow.compat.stored_text import keep_stored_text
 from workflow.context_arrays import context_of, statistics, without_context
 from workflow.contract import DataContract
-from workflow.digests import digest_of_weights
+from workflow.digests import digest_of, digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.model_abilities import (
     ChangesHistory,
@@ -86,6 +87,7 @@ from workflow.windows.steps import INPUT, TARGET, single_step
 log = logging.getLogger(__name__)
 
 FORMAT = "billow surrogate 1"
+CHECKSUM = "checksum 1"  # key of the metadata; earlier releases lack it
 FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
 DEPLOY = "learners.deploy"  # builds on this module, so it is loaded by name where a file needs it
 OURS = trusted.OURS  # packages whose plug-ins a file may name
@@ -523,7 +525,14 @@ def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:
     """Return the content of a safetensors export, in the oldest format that can hold it."""
     version = FORMAT_2 if about.keys() & {"encoded", "skipped"} else FORMAT
     ready = {name: np.asarray(array, order="C") for name, array in arrays.items()}
-    return save(ready, metadata={"format": version, "about": json.dumps(about)})
+    return save(ready, metadata=file_header(version, ready, about))
+
+
+def file_header(
+    version: str, arrays: Mapping[str, Array], about: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return the metadata of an export with exactly these arrays."""
+    return {"format": version, "about": json.dumps(about), CHECKSUM: digest_of(arrays)}
 
 
 def write_file(out: Path, content: bytes) -> None:
@@ -645,7 +654,7 @@ def assemble(
             state |= resolve_name(f"{DEPLOY}.encodings:decode_weights")(arrays, about["encoded"])
     except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
         raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
-    network = with_weights(network.cpu() if cpu else network, state).eval()
+    network = for_inference(with_weights(network.cpu() if cpu else network, state))
     if not (cpu or "encoded" in about) and wants_gpu(model):
         network = network.cuda()
     return Surrogate(
@@ -751,6 +760,10 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
         raise CheckpointError(
             f"{path} is not a `billow export` file: its format must be '{FORMAT}' or "
             f"'{FORMAT_2}', got '{header.get('format')}'."
+        )
+    if CHECKSUM in header and header[CHECKSUM] != digest_of(arrays):
+        raise CheckpointError(
+            f"{path} is damaged: its arrays do not match their checksum. Copy or export it again."
         )
     try:
         about = canonical_specs(json.loads(header["about"]))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Self
 
@@ -33,6 +33,8 @@ class ChannelNormaliser(RunningNormaliser):
             are treated as in `RunningNormaliser`.
         history: Number of earlier frames of "target" at the start of "input". They share its scale,
             so that a network can add its output to its input.
+        fixed: By array, the "mean" and the "std" of each channel in SI units, in place of running
+            statistics. Earlier frames in "input" follow "target", and may be left out.
     """
 
     # The moments describe one model step. Besides those of `RunningNormaliser`, they have
@@ -43,6 +45,7 @@ class ChannelNormaliser(RunningNormaliser):
     arrays: tuple[str, ...] | None = None
     history: int = 0
     floor: float = 1e-150
+    fixed: Mapping[str, Mapping[str, Sequence[float]]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -52,6 +55,25 @@ class ChannelNormaliser(RunningNormaliser):
             raise ConfigError(
                 f"ChannelNormaliser.groups does not apply to '{grouped[0]}', which is normalised "
                 "by channel. List only the other arrays in 'arrays'."
+            )
+        for name, scale in self.fixed.items():
+            is_complete = scale.keys() == {"mean", "std"} and len(scale["mean"]) == len(
+                scale["std"]
+            )
+            is_finite = is_complete and np.isfinite([*scale.values()]).all()
+            if not (is_finite and min(scale["std"], default=0) > 0):
+                raise ConfigError(
+                    f"ChannelNormaliser.fixed.{name} needs the lists 'mean' and 'std' of equal "
+                    f"length, with finite numbers and a positive std, got {dict(scale)}."
+                )
+
+    def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
+        super().check(makes)
+        known = [*filter(self._has_channels, makes)]
+        for name in self.fixed.keys() - known:
+            raise ConfigError(
+                f"ChannelNormaliser.fixed must name arrays with channels ({', '.join(known)}), "
+                f"got '{name}'."
             )
 
     def measure(self, sample: Sample) -> dict[str, Array]:
@@ -88,7 +110,7 @@ class ChannelNormaliser(RunningNormaliser):
         uncentred = self.uncentred
         if self.history and INPUT in uncentred:
             uncentred += (TARGET,)
-        return RunningNormaliser.for_scores(replace(self, history=0, uncentred=uncentred))
+        return RunningNormaliser.for_scores(replace(self, history=0, uncentred=uncentred, fixed={}))
 
     def _is_frozen(self, moments: Moments) -> bool:
         return bool(moments) and self._frozen(moments)
@@ -195,7 +217,36 @@ class ChannelNormaliser(RunningNormaliser):
                     "counts as constant. Write it as float64, or without its offset.",
                 )
             std[constant] = np.where(size > self.floor, size, 1.0)[constant]
+        if self.fixed:
+            mean, std = self._with_fixed(name, np.array([mean, std]), moments)
         return mean, std
+
+    def _with_fixed(self, name: str, scale: Float64, moments: Moments) -> Float64:
+        """Overwrite the mean and the std (2, channels) where they are fixed."""
+        frames = 0  # the channels that follow the target
+        if self.history and name == INPUT:
+            of_target = np.array(self._scale_of(TARGET, moments))
+            frames = self.history * of_target.shape[1]
+            scale[:, :frames] = np.tile(of_target, self.history)
+        if name not in self.fixed:
+            return scale
+        given = np.array([self.fixed[name]["mean"], self.fixed[name]["std"]])
+        own = scale.shape[1] - frames
+        surplus = given.shape[1] - own
+        if surplus < 0 or (surplus and not frames):
+            raise ConfigError(
+                f"transforms.normaliser.fixed.{name} has {given.shape[1]} values, but '{name}' "
+                f"has {scale.shape[1]} channels."
+            )
+        if surplus:
+            repeated = np.tile(of_target, surplus // of_target.shape[1])
+            if not np.array_equal(given[:, :surplus], repeated):
+                raise ConfigError(
+                    "transforms.normaliser.fixed: the frames in 'input' have the scale of "
+                    "'target'. Give that, and for 'input' only any further channels."
+                )
+        scale[:, frames:] = given[:, surplus:]
+        return scale
 
     def _raw_channels(self, name: str, count: int, moments: Moments) -> Array:
         """Return which channels keep their values. The input frames follow the target."""

@@ -6,7 +6,6 @@ its initializers. The others are in `training_info`, which runtimes ignore.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -21,7 +20,7 @@ from onnx import numpy_helper
 
 from learners.data.inputs import to_tensors
 from learners.networks import seeded_rng
-from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, under
+from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, file_header, under
 from workflow.errors import CheckpointError, DataError
 from workflow.types import Array
 
@@ -49,7 +48,8 @@ def serialise(
     rest = model.training_info.add().initialization
     rest.name = "billow"
     rest.initializer.extend(numpy_helper.from_array(arrays[n], n) for n in arrays if n not in used)
-    onnx.helper.set_model_props(model, {"format": FORMAT_2, "about": json.dumps(about)})
+    held = {t.name: numpy_helper.to_array(t) for t in (*model.graph.initializer, *rest.initializer)}
+    onnx.helper.set_model_props(model, file_header(FORMAT_2, held, about))
     return bytes(model.SerializeToString())
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from learners.networks import build_network, on_available_device
+from learners.networks import build_network, for_inference, on_available_device
 from learners.state.snapshots import with_weights
 from learners.surrogate import Surrogate
 from workflow.context_arrays import context_of
@@ -44,7 +44,7 @@ def make_surrogate(
     model = on_available_device(model)
     return Surrogate(
         model=model,
-        network=with_weights(build_network(model, seed), state).eval(),
+        network=for_inference(with_weights(build_network(model, seed), state)),
         about={**DataContract(masked=True).to_stored(), "seed": seed, "step": step},
         examples={},
         normaliser=normaliser,

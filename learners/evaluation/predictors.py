@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from learners.data.inputs import without_cloud
-from learners.networks import build_network, on_available_device
+from learners.networks import build_network, for_inference, on_available_device
 from learners.state.snapshots import with_weights
 from workflow.errors import ConfigError, DataError
 from workflow.model_abilities import (
@@ -97,7 +97,7 @@ class ModelPredictor:
         self.spectra = self._others if attributes.spectra is None else attributes.spectra
         if not isinstance(state, torch.nn.Module):
             state = with_weights(build_network(model, seed), state)
-        self._network = state.eval()
+        self._network = for_inference(state)
         self._device = next(self._network.parameters()).device
         self._draws = draws
         self._generator = torch.Generator().manual_seed(seed)

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.networks import build_network, infer, loss_terms, model_tensors, on_cpu
+from learners.networks import build_network, for_inference, infer, loss_terms, model_tensors, on_cpu
 from learners.state.snapshots import copy_network, with_weights
 from learners.supervised import Supervised
 from workflow import ragged
@@ -113,7 +113,7 @@ def _outputs(model: Any, network: nn.Module, given: Encoded) -> dict[str, Array]
     """Return a network's own first output and any predictions, or else the loss terms."""
     if sum(math.prod(array["shape"]) for array in given.values()) > MAX_VALUES:
         raise ValueError("it is too large")
-    model, network = on_cpu(model), network.cpu().eval()
+    model, network = on_cpu(model), for_inference(network.cpu())
     arrays = {name: np.resize(_values(array), array["shape"]) for name, array in given.items()}
     tensors = model_tensors(model, arrays, where="self-check", device=torch.device("cpu"), step=0)
     outputs: dict[str, Any] = {}

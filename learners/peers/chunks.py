@@ -80,7 +80,8 @@ class ChunkAggregator:
             ValueError: The rule needs more rows, or a row or its result is unusable.
         """
         if isinstance(rule, Mean):
-            products = mean_with_products([row.numpy() for row in rows], out.numpy())[1]
+            end = len(out) - (buffers or 0)  # their changes would hide the size of the gradients
+            products: Array = _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
         else:
             products = self._apply(rule, [r.numpy() for r in rows], out.numpy(), buffers, measure)
         if not np.isfinite(products).all():
@@ -113,6 +114,13 @@ class ChunkAggregator:
             elif not all_finite(stacked.reshape(-1)):
                 raise ValueError(f"{rule} returned non-finite values")
         return symmetrise(gram, [*rows, out]) if measure else gram
+
+
+def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
+    result = out.numpy()[part]
+    if not len(result):
+        return np.zeros((len(rows) + 1, len(rows) + 1))
+    return mean_with_products([row.numpy()[part] for row in rows], result)[1]
 
 
 def is_finite(values: Tensor) -> bool:

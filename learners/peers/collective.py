@@ -28,7 +28,7 @@ from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
 from learners.peers.overlap import Ready
-from learners.peers.step_checks import StepChecker, squared_norm
+from learners.peers.step_checks import StepChecker, gradient_square, squared_norm
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport
 from workflow.averaging.blocks import (
     OVERFLOW,
@@ -210,7 +210,9 @@ class CollectiveMean:
                 compute(contribution, out, None)
                 if check is not None:
                     check(contribution, out)
-                self._note_square(contribution.name, out.mul_(self._weight))
+                self._note_square(
+                    contribution.name, out.mul_(self._weight)[: self._shape.parameters]
+                )
             if out is self._sum and not last:
                 self._others.add_(out)
         self._ready(0, self._shape.size)
@@ -234,7 +236,7 @@ class CollectiveMean:
             if self._ranges[number] not in self._complete:
                 break
             a, b = self._sent_ranges[number]
-            self._note_square(self._unmeasured, self._sum[a:b])
+            self._note_square(self._unmeasured, self._sum[a : min(b, self._shape.parameters)])
             if self._several:
                 self._sum[a:b].add_(self._others[a:b])
             self._waits.append(self._transport.all_reduce(self._sum[a:b]))
@@ -254,7 +256,7 @@ class CollectiveMean:
         flags = self._sum[shape.parameters : shape.size - shape.buffers]
         if self._several:
             flags += self._others[shape.parameters : shape.size - shape.buffers]
-        own = squared_norm(self._sum[: self._summed])[None]
+        own = gradient_square(self._sum[: self._summed], shape.buffers)[None]
         known = torch.from_numpy(np.concatenate([[1.0], numbers]))
         shared = torch.cat([own, known.to(transport.device, non_blocking=True), checksums, flags])
         wait = transport.all_reduce(shared)
@@ -320,13 +322,13 @@ class CollectiveMean:
     def _measure(self, gradient: Tensor) -> Measurement | None:
         """Return None if the gradient is not finite."""
         scale = 1.0
-        square = float(squared_norm(gradient))
+        square = float(gradient_square(gradient, self._shape.buffers))
         if not math.isfinite(square):  # its values may only be too large to square
             scale = float(gradient.abs().max())
             if not math.isfinite(scale):
                 return None
             gradient = gradient / scale
-            square = float(squared_norm(gradient))
+            square = float(gradient_square(gradient, self._shape.buffers))
         return Measurement(scale * math.sqrt(square), _unit(self._sketch(gradient)))
 
     def _angles(
@@ -346,11 +348,12 @@ class CollectiveMean:
     @cached_property
     def _signs(self) -> Tensor:
         """Random signs, which are the same on all ranks."""
-        signs = np.random.default_rng(0).choice([-1.0, 1.0], self._shape.size // SKETCH)
+        signs = np.random.default_rng(0).choice([-1.0, 1.0], self._shape.parameters // SKETCH)
         return torch.from_numpy(signs.astype(np.float32)).to(self._transport.device)
 
     def _sketch(self, flat: Tensor) -> Array:
         """Fold a vector into `SKETCH` values, which keeps inner products on average."""
+        flat = flat[: self._shape.parameters]
         whole = len(self._signs) * SKETCH
         folded = self._signs @ flat[:whole].view(len(self._signs), SKETCH)
         folded[: len(flat) - whole] += flat[whole:]

@@ -29,17 +29,18 @@ class GatheredMean(DirectAllReduce):
         if self._traced or self._block.replicas > 1:
             return (yield from super().run(report, spare))
         gradients, checksums = yield from self._gather_all(report)
-        with np.errstate(over="ignore", invalid="ignore"):
-            squares = [float(values @ values) for values in gradients.values()]
+        usable = {name: values for name, values in gradients.items() if np.isfinite(values).all()}
+        end = self._size - self._buffers
+        with np.errstate(over="ignore"):
+            known = {name: float(values[:end] @ values[:end]) for name, values in usable.items()}
         self.checker.check(
             self._step,
             self._inputs,
             report,
             checksums=checksums,
             losses=report.totals,
-            squares=squares,
+            squares=[known.get(name, np.nan) for name in gradients],
         )
-        usable = {name: values for name, values in gradients.items() if np.isfinite(values).all()}
         report.rejected = tuple(name for name in gradients if name not in usable)
         report.skipped = quorum_reason(len(usable), self._block.quorum)
         if report.skipped:
@@ -47,7 +48,7 @@ class GatheredMean(DirectAllReduce):
         update = self._update.numpy()
         update[:] = mean_of_rows([*usable.values()])
         if self._rank == self._block.aggregators[0]:
-            report.gram = gram_matrix([*usable.values(), update])
+            report.gram = gram_matrix([values[:end] for values in (*usable.values(), update)])
         return self._update
 
     def _gather_all(self, report: StepReport) -> Exchanges[tuple[dict[str, Array], list[float]]]:

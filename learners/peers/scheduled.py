@@ -127,8 +127,12 @@ class ScheduledAllReduce:
         if self._replicas:
             claim = Claim(ClaimKind.UPDATE, self._replicas[0].ranks[:1])
             yield from confirm(self._all_gather, {claim: digest_of({"values": update})})
-        report.metrics["norm"] = euclidean_norm(update)
+        report.metrics["norm"] = self._norm(update)
         return torch.from_numpy(update)
+
+    def _norm(self, values: Array) -> float:
+        end = len(values) - self.checker.buffers
+        return euclidean_norm(values[:end]) if np.isfinite(values[end:]).all() else math.nan
 
     def mean(
         self,
@@ -171,7 +175,7 @@ class ScheduledAllReduce:
                     expected[sender].append(gradient.name)
 
         gradients = {name: values.numpy() for name, values in own.items()}
-        norms = [euclidean_norm(gradients[c.name]) if c.name in own else 0.0 for c in inputs]
+        norms = [self._norm(gradients[c.name]) if c.name in own else 0.0 for c in inputs]
         header = np.array([*own_losses(inputs, report), *norms, float(self.checker.checksum())])
         headers, received = yield from self._all_gather(header, send, receive)
         _read_headers(inputs, headers, report)

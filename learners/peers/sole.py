@@ -11,7 +11,7 @@ from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
 from learners.peers.collective import OVERFLOWS, Compute
-from learners.peers.step_checks import StepChecker, squared_norm
+from learners.peers.step_checks import StepChecker, gradient_square
 from learners.peers.transport import Exchanges
 from workflow.averaging.blocks import Contribution, GradientShape, StepReport
 
@@ -22,6 +22,7 @@ class SoleGradient:
     def __init__(self, shape: GradientShape, device: torch.device) -> None:
         self._update = torch.empty(shape.size, dtype=torch.float32, device=device)
         self._flags = slice(shape.parameters, shape.size - shape.buffers)
+        self._buffers = shape.buffers
         self.checker = StepChecker()
         self.all_used = False
 
@@ -72,8 +73,9 @@ class SoleGradient:
 
     def _measure(self, flat: Tensor) -> float:
         """Return the squared norm, and set `all_used` by the flags."""
-        figures = [squared_norm(flat), flat[self._flags].any()]
+        figures = [gradient_square(flat, self._buffers), flat[self._flags].any()]
         square, flagged = torch.stack(figures).tolist()  # one wait for a GPU
         self.all_used = not flagged
-        # The values may only be too large to square in float32.
-        return float(square if math.isfinite(square) else squared_norm(flat.double()))
+        if not math.isfinite(square):  # the values may only be too large to square in float32
+            square = gradient_square(flat.double(), self._buffers)
+        return float(square)

@@ -45,11 +45,13 @@ class StepChecker:
     Attributes:
         checks: Those of the current block.
         first_step: Its first step.
+        buffers: See `GradientShape`.
     """
 
     def __init__(self, checksum: Callable[[], Tensor] | None = None) -> None:
         self.checks = Checks()
         self.first_step = 0
+        self.buffers = 0
         self._checksum = checksum
         self._usual_norm = 0.0  # of this group's previous step
 
@@ -62,7 +64,8 @@ class StepChecker:
     def own_squares(self, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> list[float]:
         """Return the squared norm of each gradient, or 0 for those that other ranks computed."""
         measured = own if self.checks.gradients else {}
-        return [float(squared_norm(own[c.name])) if c.name in measured else 0.0 for c in inputs]
+        squares = {name: gradient_square(flat, self.buffers) for name, flat in measured.items()}
+        return [float(squares.get(gradient.name, 0.0)) for gradient in inputs]
 
     def check(
         self,
@@ -119,6 +122,13 @@ class StepChecker:
         if peers and not suspects:
             self._usual_norm = statistics.median_low(peers)
         return suspects
+
+
+def gradient_square(flat: Tensor, buffers: int) -> Tensor:
+    """Return the `squared_norm` without the changes of buffers, or NaN if those are not finite."""
+    if not buffers:
+        return squared_norm(flat)
+    return squared_norm(flat[:-buffers]) + (0 * flat[-buffers:]).sum()
 
 
 def squared_norm(values: Tensor) -> Tensor:

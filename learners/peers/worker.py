@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -32,7 +32,7 @@ from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
 from learners.peers.sole import SoleGradient
-from learners.peers.step_checks import StepChecker, StepRefused
+from learners.peers.step_checks import StepChecker, StepRefused, gradient_square
 from learners.peers.transport import (
     ExchangeFailed,
     Exchanges,
@@ -216,19 +216,32 @@ class Worker:
     def try_gradient(self, batch: Any) -> None:
         """Compute a gradient and discard it."""
         if self._learner is not None:
-            self._learner.warm_up(batch)
+            with self._trying(batch) as whole:
+                self._learner.warm_up(whole)
+
+    @contextmanager
+    def _trying(self, example: Any) -> Iterator[Batch]:
+        """Yield a micro-batch for gradients that belong to no training step."""
+        batch = next(gathered([example]))
+        is_torch = isinstance(self.wrapped, TorchLearner)
+        with self.wrapped.trying(batch) if is_torch else nullcontext():
+            yield batch
 
     def gradient_norm(self, batch: Any) -> float:
         """Compute a gradient, and return its `checked_norm`."""
         assert self._learner is not None
-        out = torch.empty(self._learner.shape(batch, None).size, device=self._learner.device)
-        terms, _ = self._learner.gradient(next(gathered([batch])), self.name, out, None)
-        norm = float(torch.linalg.vector_norm(out, dtype=torch.float64))
-        return checked_norm(terms["total"], norm * norm)
+        shape = self._learner.shape(batch, None)
+        out = torch.empty(shape.size, device=self._learner.device)
+        with self._trying(batch) as whole:
+            terms, _ = self._learner.gradient(whole, self.name, out, None)
+        return checked_norm(terms["total"], float(gradient_square(out, shape.buffers)))
 
     def repeat(self, example: Any) -> str:
         """See `Adapter.repeat`."""
-        return "" if self._learner is None else self._learner.repeat(example)
+        if self._learner is None:
+            return ""
+        with self._trying(example) as batch:
+            return self._learner.repeat(batch)
 
     def describe(
         self, address: str, interfaces: Sequence[str], example: Any, known: GradientShape | None
@@ -293,6 +306,7 @@ class Worker:
         assert transport is not None
         transport.connect(endpoints)
         self._checker = StepChecker(None if self._learner is None else self._learner.checksum)
+        self._checker.buffers = self._shape.buffers
         # The digests of scheduled replicas would not show which link damaged a partial sum.
         settings = self._aggregation
         self._channel = _checked(transport) if settings.checksums or replicas else transport
@@ -451,6 +465,7 @@ class Worker:
         reports: list[StepReport] = []
         fault = None
         objection = None
+        cause = ""
         first_checksum = 0.0
         try:
             self._prepare_reduction(block)
@@ -467,6 +482,8 @@ class Worker:
                     break
         except StepRefused as e:
             objection = e.objection
+            if objection.checksums and items:
+                cause = self._cause_of_divergence(transport, block, items[0])
             self._carried = carried
         except Exception as e:
             self._disconnect()  # so that no peer keeps waiting
@@ -481,6 +498,7 @@ class Worker:
             steps=step_table.tabulate(reports) if is_large else reports,
             fault=fault,
             objection=objection,
+            cause=cause,
             weights=weights,
             checksum=float(self._checker.checksum()) if readable else 0.0,
             first_checksum=first_checksum,
@@ -493,6 +511,17 @@ class Worker:
         if reports and result.goes_on(len(block.steps)):
             self._finished = block.number
         return result
+
+    def _cause_of_divergence(self, transport: Transport, block: Block, example: Any) -> str:
+        """Return how the model itself makes the learners' weights differ, or ""."""
+        inputs = next(iter(block.steps.values()))
+        learners = set(range(transport.group.size)) - set(block.aggregators * block.reducers)
+        passes = [sum(rank in one.ranks + one.auditors for one in inputs) for rank in learners]
+        try:
+            self.wrapped.require_equal_writes(next(gathered([example])), passes)
+        except Exception as e:  # any other error, as of another class of learner, shows nothing
+            return str(e) if isinstance(e, ConfigError) else ""
+        return ""
 
     def _begin_block(self, transport: Transport, block: Block, *, idle: bool) -> None:
         """Reset the counters, and save the state that an atomic block may have to return to."""
@@ -643,8 +672,7 @@ class Worker:
         if self._transport is not None:
             self._outgoing = [self._transport.allocate(shape.size).zero_()]
             if self._learner is not None:
-                with suppress(Exception):  # only the link is being tested
-                    batch = next(gathered([example]))
+                with suppress(Exception), self._trying(example) as batch:  # it tests only the link
                     self._learner.gradient(batch, self.name, self._outgoing[0], None)
         return endpoint
 

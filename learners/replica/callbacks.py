@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.networks import for_inference
 from learners.replica.evaluation import batches_of
 from learners.surrogate import EXAMPLES, Surrogate, build_header
 from workflow import ragged
@@ -133,7 +134,7 @@ class Callbacks:
         model = _BatchedSurrogate(
             batch_size=request.batch_size,
             model=self._model,
-            network=network.eval(),
+            network=for_inference(network),
             about=about,
             examples=examples,
             normaliser=request.normaliser,

@@ -149,6 +149,8 @@ class ModelReplica:
                 f"learners.model: the lazy weight '{still_lazy[0]}' is not used in evaluation, so "
                 "its shape is unknown. Give the layer a size, or remove it."
             )
+        if not ModelAttributes(self._model).init_strict:  # only now is it known what fits
+            load_initial_weights(self._model, network)
 
     def _attach(self) -> None:
         """Create everything that depends on the shapes of the weights."""
@@ -266,8 +268,10 @@ class ModelReplica:
         return digest_of({} if self._has_blank_state() else view_weights(self._network))
 
     def checksum(self) -> Tensor:
-        """Return a quick checksum of the same, on their device; see `WeightChecksum`."""
-        return self._checksum() if self.size else torch.zeros((), dtype=torch.float64)
+        """Return a quick checksum of the same and of their averages; see `WeightChecksum`."""
+        if not self.size:
+            return torch.zeros((), dtype=torch.float64)
+        return self._checksum(self._average.tensors() if self._average else ())
 
     def _is_blank(self, state: Mapping[str, Array]) -> bool:
         """Return whether a state stands for the initial weights of a network with lazy layers.

@@ -15,7 +15,7 @@ from learners.inference.self_check import verify
 from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
-from learners.state.snapshots import WEIGHTS
+from learners.state.snapshots import WEIGHTS, copy_network, lazy_weights
 from workflow.compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError
 from workflow.model_abilities import ModelAttributes, network_seed
@@ -37,9 +37,16 @@ KEY = "learners.model.init_from"
 
 
 def load_initial_weights(model: Any, network: nn.Module) -> None:
-    """Give a model's network the weights of its `init_from`, if it has one."""
+    """Give a model's network the weights of its `init_from`, if it has one.
+
+    Unless all must match, lazy layers first need their own shapes. The source is then only tried.
+    """
     attributes = ModelAttributes(model)
-    if attributes.init_from:
+    if not attributes.init_from:
+        return
+    if lazy_weights(network) and not attributes.init_strict:
+        _load_source(copy_network(network), attributes.init_from)
+    else:
         load_pretrained(network, attributes.init_from, strict=attributes.init_strict)
 
 
@@ -55,10 +62,7 @@ def load_pretrained(network: nn.Module, source: str, *, strict: bool = True) -> 
     Raises:
         ConfigError: The source cannot be read or does not match the network.
     """
-    try:
-        left = _load(network, Path(expand_path(source)))
-    except Exception as e:  # torch.load raises many types
-        raise ConfigError(f"{KEY}: cannot load '{source}': {shorten(str(e), 600)}") from e
+    left = _load_source(network, source)
     if left and strict:
         raise ConfigError(
             f"{KEY}: '{source}' does not match the network. {left} To load the rest, set "
@@ -66,6 +70,13 @@ def load_pretrained(network: nn.Module, source: str, *, strict: bool = True) -> 
         )
     if left:
         log.warning("%s: loaded only a part of '%s'. %s", KEY, source, left)
+
+
+def _load_source(network: nn.Module, source: str) -> Leftovers:
+    try:
+        return _load(network, Path(expand_path(source)))
+    except Exception as e:  # a network's own hooks can raise anything
+        raise ConfigError(f"{KEY}: cannot load '{source}': {shorten(str(e), 600)}") from e
 
 
 def _load(network: nn.Module, path: Path) -> Leftovers:
@@ -97,7 +108,7 @@ def pretrained_moments(source: str) -> dict[str, Array]:
     if not moments:
         raise ConfigError(
             f"learners.model.keep_statistics: '{source}' has no normalisation statistics. Use a "
-            "run folder, a checkpoint or an export."
+            "run folder, a checkpoint or an export, or give them in transforms.normaliser.fixed."
         )
     return moments
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import pickle
+import re
 import zipfile
 from collections import OrderedDict
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -37,7 +38,7 @@ class SavedState:
 
 
 class _Ignored:
-    """Stands in for a NumPy array or number, which is restored from a tuple."""
+    """Stands in for an object with any state, such as a NumPy array or a `functools.partial`."""
 
     def __init__(self, *arguments: object) -> None:
         pass
@@ -53,6 +54,13 @@ class _IgnoredObject:
         return OrderedDict()
 
 
+class _IgnoredList:
+    """Stands in for a sequence, to which its items are appended."""
+
+    def __new__(cls, *arguments: object) -> Any:
+        return []
+
+
 def read_state(path: Path) -> SavedState:
     """Return a file's state dict. Objects that loading would have to import or call are skipped.
 
@@ -60,16 +68,15 @@ def read_state(path: Path) -> SavedState:
         ValueError: It has no state dict, or several.
     """
     with path.open("rb") as file:
-        if file.read(9)[8:] == b"{":  # safetensors: a length, then JSON
-            return SavedState(entries=plain_names(load_file(path)))
-    skipped = []
-    if zipfile.is_zipfile(path):
-        skipped = torch.serialization.get_unsafe_globals_in_checkpoint(path)
-    stand_ins: list[Any] = [(_stand_in(name), name) for name in skipped]
+        is_safetensors = file.read(9)[8:] == b"{"  # a length, then JSON
     try:
-        with torch.serialization.safe_globals(stand_ins):
-            saved = torch.load(path, map_location="cpu", weights_only=True)
-    except pickle.UnpicklingError as e:
+        if is_safetensors:
+            return SavedState(entries=plain_names(load_file(path)))
+        skipped = []
+        if zipfile.is_zipfile(path):
+            skipped = torch.serialization.get_unsafe_globals_in_checkpoint(path)
+        saved = _load(path, skipped)
+    except Exception as e:  # the loaders raise many types
         raise ValueError(f"it is damaged, or loading its objects could run code. {REMEDY}") from e
     entries = {
         name: value
@@ -79,9 +86,24 @@ def read_state(path: Path) -> SavedState:
     return SavedState(entries=plain_names(entries), has_other_modules=LIGHTNING in saved)
 
 
-def _stand_in(name: str) -> type:
+def _load(path: Path, skipped: list[str]) -> Any:
+    """Load a file of `torch.save`. Only their names suggest which skipped classes are mappings."""
+
+    def load(default: type) -> Any:
+        stand_ins: list[Any] = [(_stand_in(name, default), name) for name in skipped]
+        with torch.serialization.safe_globals(stand_ins):
+            return torch.load(path, map_location="cpu", weights_only=True)
+
+    with suppress(Exception):
+        return load(_IgnoredObject)
+    return load(_Ignored)
+
+
+def _stand_in(name: str, default: type) -> type:
     """Return a class of its own for each name, as torch keeps only one name per object."""
-    return type("Skipped", (_Ignored if name.startswith("numpy") else _IgnoredObject,), {})
+    kinds = {"^(numpy|functools)": _Ignored, "dict$": _IgnoredObject, "deque$": _IgnoredList}
+    fitting = (kind for pattern, kind in kinds.items() if re.search(pattern, name.lower()))
+    return type("Skipped", (next(fitting, default),), {})
 
 
 def _state_dict_in(saved: Any) -> Mapping[str, Any]:

@@ -19,6 +19,7 @@ from learners.networks import eval_mode, infer, seeded_rng
 from learners.replica.callbacks import Callbacks
 from learners.replica.evaluation import batches_of, mean_losses
 from learners.replica.model_replica import ModelReplica
+from learners.replica.side_effects import parameters_preserved
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
 from learners.state.snapshots import copy_network, view_weights, with_weights
@@ -201,8 +202,10 @@ class ValidatingReplica(ModelReplica):
         with ExitStack() as stack:
             stack.enter_context(self._model_kernels())
             stack.enter_context(seeded_rng(self._seed, self.device))
-            stack.enter_context(eval_mode(network))
             stack.enter_context(Buffers(network).preserved())
-            if self._average and network is self._network:
-                stack.enter_context(self._average.applied())
+            if network is self._network:
+                stack.enter_context(parameters_preserved(network))
+                if self._average:  # first, as `eval` may fold or cache the weights
+                    stack.enter_context(self._average.applied())
+            stack.enter_context(eval_mode(network))
             yield

@@ -75,7 +75,10 @@ def load_state_dict(network: nn.Module, saved: SavedState) -> Leftovers:
     left.missing += [name for name in missing if name not in names]
     left.unused += [str(names.get(name, name)) for name in unexpected]
     for name, buffer in added.items():
-        inner.register_buffer(name, saved.entries.get(name, buffer))
+        kept = saved.entries.get(name, buffer)
+        if not is_lazy(buffer):
+            kept = kept.to(buffer.device) if kept.shape == buffer.shape else buffer
+        inner.register_buffer(name, kept)
     return left
 
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from learners.learner import LAST_STEP, SKIPPED
+from learners.networks import seeded_rng, update_seed
 from learners.protocols import Optimizer
 from learners.stages.stage import Pass, Stage
 from learners.state.buffers import Buffers
@@ -98,7 +99,8 @@ class StageOptimizer:
         if self.clip_norm is not None and norm > self.clip_norm:
             mean[: self.layout.gradient_size] *= self.clip_norm / norm
         self.layout.set_gradients(mean)
-        self.optimizer.step(step)
+        with seeded_rng(update_seed(0, step), mean.device):
+            self.optimizer.step(step)
         self.layout.clear_gradients()
         self._last_step, self._updates = step, self._updates + 1
 

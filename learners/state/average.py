@@ -36,6 +36,10 @@ class WeightAverage:
         decay = min(self._decay, updates / (updates + 9))
         torch._foreach_lerp_([*self._values.values()], [*self._current()], 1 - decay)
 
+    def tensors(self) -> list[Tensor]:
+        """Return the averages."""
+        return [*self._values.values()]
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Temporarily give the parameters their averages."""

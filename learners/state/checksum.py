@@ -32,12 +32,13 @@ class WeightChecksum:
         ]
 
     @torch.no_grad()
-    def __call__(self) -> Tensor:
+    def __call__(self, averages: Iterable[Tensor] = ()) -> Tensor:
         """Return a positive whole number as a float64 scalar, without waiting for a GPU."""
         buffers = (module._buffers[key] for module, key in self._buffers)
         dense = (b for b in buffers if b is not None and b.layout == torch.strided)
         device = self._parameters[0].device
-        sums = [_sum_of_words(flat).to(device) for flat in _joined([*self._parameters, *dense])]
+        tensors = [*self._parameters, *dense, *averages]
+        sums = [_sum_of_words(flat).to(device) for flat in _joined(tensors)]
         return (torch.stack(sums).sum() % MODULUS + 1).double()
 
 

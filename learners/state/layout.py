@@ -69,12 +69,12 @@ class FlatLayout:
         self.buffer_offset = self.gradient_size + flags * len(self._parameters)
         self.size = self.buffer_offset + buffer_size
         self._packed: set[int] = set()
-        self._views = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._views = WeakIdKeyDictionary()
 
     def _views_of(self, flat: Tensor) -> list[Tensor]:
         """Return each parameter's part of a vector, in its real shape. Most vectors are reused."""
         views: list[Tensor]
-        views, addresses = self._views.get(flat, ([], None))
+        views, addresses = self._views.get(flat, ([], None))  # type: ignore[no-untyped-call]
         if [view.data_ptr() for view in views] != addresses:  # an optimizer may assign `grad.data`
             parts = flat.detach()[: self.gradient_size].split_with_sizes(self.sizes)
             pairs = zip(parts, self._parameters, strict=True)

@@ -292,6 +292,7 @@ class BlockReport:
     steps: Sequence[StepReport] = ()
     fault: Fault | None = None
     objection: Objection | None = None  # to the next step
+    cause: str = ""  # of differing weights, if it lies in the model
     weights: str = ""  # digest after the last of them
     checksum: float = 0.0  # of the same weights, if they are compared
     first_checksum: float = 0.0  # of those before the block, if it asks for that

@@ -1,7 +1,10 @@
 """`init_from` with the checkpoints of other tools, and resumes that change `unroll`."""
 
 import argparse
+import random
 import threading
+from collections import defaultdict, deque
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -69,6 +72,12 @@ def prefixed(prefix, module):
         lambda net: prefixed("module.", net),
         lambda net: {"model": prefixed("module._orig_mod.", net), "best": np.float64(0.1)},
         lambda net: {"net": net.state_dict(), "loss": torch.ones(()), "run": Payload()},
+        lambda net: {"model": net.state_dict(), "optimizer": partial(torch.optim.Adam, lr=0.1)},
+        lambda net: {
+            "model": net.state_dict(),
+            "rng": random.Random(),
+            "log": defaultdict(int, a=deque([1, 2])),
+        },
     ],
 )
 @pytest.mark.parametrize(
@@ -272,3 +281,69 @@ def test_a_live_stream_continues_with_longer_rollouts():
     assert (second["status"], second["ledger_closed"]) == ("ended", True)
     assert second["samples"] > first["samples"]
     assert kit.events("learner/heldout_loss")[-1]["terms"]["index"] == 0.5
+
+
+@pytest.mark.parametrize("content", [b"", b"some text here", b"PK\x03\x04", b"12345678{"])
+def test_any_unreadable_file_gets_the_remedy(content):
+    Path("saved.pt").write_bytes(content)
+    with pytest.raises(billow.ConfigError, match="Save only the weights"):
+        load_pretrained(network(), "saved.pt")
+
+
+def two_waves(seed):
+    for first, second in zip(kit.wave(seed), kit.wave(seed + 1), strict=True):
+        yield first | {"v": second["u"]}
+
+
+def lazy_network(out):
+    return nn.Sequential(nn.LazyConv1d(4, 1), kit.conv(4, 4), kit.conv(4, out))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{}, {"predict_change": True, "memory": 2}])
+@pytest.mark.parametrize(("before", "after"), [("u", "uv"), ("uv", "u")])
+def test_a_model_gains_or_loses_a_variable(before, after, options, caplog):
+    def settings(records, **more):
+        stage = kit.NEXT | {"records": [*records], "history": 4}
+        built = {"use": lazy_network, "out": len(records)}
+        return kit.config(built, stage, producer=two_waves, **options, **more)
+
+    kit.run(settings(before), out="source")
+    tuned = settings(after, init_from="source", init_strict=False)
+    kit.run(tuned, "learners.optimizer.lr=1e-30", "learners.count=2", "limits.max_steps=2")
+    billow.resume("run", MORE, inline=True)
+    assert_same(kit.load().network[1], kit.load("source").network[1])
+    assert kit.load()(np.full((1, 4 * len(after), 16), 300.0)).shape == (1, len(after), 16)
+    assert "Of another shape" in caplog.text
+
+
+@pytest.mark.medium
+def test_foreign_weights_bring_their_normalisation(caplog):
+    torch.save((trained := kit.conv()).state_dict(), "saved.pt")
+    x = next(kit.wave(5))["u"][None, None].astype(np.float32)
+    expected = trained((torch.tensor(x) - 280) / 25).detach() * 25 + 280
+    frozen = "learners.optimizer.lr=1e-30"
+    fixed = "transforms.normaliser.fixed={target: {mean: [280], std: [25]}}"
+    assert not kit.run(kit.config(init_from="saved.pt"), frozen, fixed)["warnings"]
+    kit.run(kit.config(init_from="run"), frozen, out="next")
+    for found in (kit.load()(x), kit.load("next")(x), kit.torchscript()(torch.tensor(x))):
+        np.testing.assert_allclose(found, expected, atol=1e-3)
+
+    kit.run(kit.config(init_from="saved.pt", predict_change=True), out="other")
+    assert "transforms.normaliser.fixed" in caplog.text
+    assert "with predict_change" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("fixed", "cause"),
+    [
+        ("target: {mean: [1], std: [0]}", "positive std"),
+        ("target: {mean: [1]}", "'mean' and 'std'"),
+        ("u: {mean: [1], std: [1]}", "must name arrays"),
+        ("target: {mean: [1, 2], std: [1, 1]}", "has 2 values"),
+        ("input: {mean: [1], std: [1]}", "have the scale of 'target'"),
+    ],
+)
+def test_a_wrong_normalisation_is_refused(fixed, cause):
+    with pytest.raises(billow.BillowError, match=cause):
+        kit.run(kit.config(), f"transforms.normaliser.fixed={{{fixed}}}")

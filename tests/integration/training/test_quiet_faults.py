@@ -306,3 +306,36 @@ def test_the_collective_mean_undoes_a_block_with_corrupt_weights(wave_config, tm
     assert [*result.summary["suspects"]] == [names[int(mark.read_text())]]
     assert result.summary["steps_lost"] > clean.summary["steps_lost"] == 0
     assert result.summary["weights_digest"] == clean.summary["weights_digest"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_corrupt_average_is_found_and_not_saved(run, wave_config, tmp_path, monkeypatch, count):
+    settings = f"learners.count={count}", "learners.ema=0.9"
+    clean = billow.run(wave_config, *settings, out=tmp_path / "clean", inline=True)
+    inject(
+        monkeypatch, lambda one, *_: one._average.tensors()[0].add_(1), on_learner_0(lasting=False)
+    )
+    result = run(*settings)
+    assert [*result.summary["suspects"]] == ["learner-0"]
+    np.testing.assert_equal(
+        *(read_checkpoint(list_checkpoints(r.folder)[0])[0] for r in (result, clean))
+    )
+
+
+class Counter(torch.nn.Conv1d):
+    def __init__(self):
+        super().__init__(1, 1, 1)
+        self.register_buffer("cells", torch.zeros(()))
+
+    def forward(self, x):
+        self.cells += 1e6
+        return super().forward(x)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("setting", ["seed=1", "reducer.averaging=Ring", "reducer.rule=median"])
+def test_buffers_do_not_hide_a_large_gradient(run, monkeypatch, setting):
+    inject(monkeypatch, lambda _, terms, flat: flat[:2].mul_(1e4), on_learner_0(lasting=False))
+    result = run(f"learners.model.network.use={__name__}:Counter", "learners.count=5", setting)
+    assert [event["learner"] for event in events(result, "learner/faulty")] == ["learner-0"]

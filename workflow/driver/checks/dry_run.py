@@ -7,8 +7,9 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -16,6 +17,7 @@ import numpy as np
 
 from workflow import plugins, ragged, streams
 from workflow.context_arrays import without_context
+from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
@@ -38,6 +40,7 @@ from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, U
 from workflow.utils.tracebacks import describe_error
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+GLOBAL_DRAWS = "draw random numbers only from the global generators of torch, NumPy or random"
 ITERATIONS = 8  # tried beyond the chain's history
 MAX_BOXES = 8  # read from each of them
 BATCH_SIZE = 2  # unless batches have fewer; the fewest that batch normalisation accepts
@@ -284,6 +287,20 @@ def _check_criterion(plan: Plan, losses: Any) -> None:
             raise unknown_criterion(criterion, terms)
 
 
+def _gradient(learner: Any, batch: Batch) -> Any:
+    with learner.trying(batch) if hasattr(learner, "trying") else nullcontext():
+        return learner.gradient(batch)[1].values
+
+
+def _passes(plan: Plan) -> tuple[int, int]:
+    """Return the fewest and the most forward passes that a copy of the weights gets in a step."""
+    config = plan.config
+    if config.reducer.votes or config.reducer.sends == "weights":
+        return 0, 1
+    share = config.parts / config.learners.count if plan.recomputes else 1
+    return math.floor(share), math.ceil(share)
+
+
 def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) -> Batch:
     batch_size = plan.config.replay.batch_size
     count = batch_size if on_gpu else min(BATCH_SIZE, batch_size)
@@ -294,27 +311,34 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) ->
     batch = Batch(
         step=0, part=0, arrays=arrays, sample_keys=(sample.key,) * count, from_now=count, seed=0
     )
+    common = {"name": "check", "seed": plan.config.seed, "attack": None, "threads": 1}
+    build = partial(plan.learner, model=plan.model, optimizer=plan.optimizer, **common, **options)
+    has_peers = plan.config.learners.count > 1 and not on_gpu
     with _stage("the gradient"):
-        learner = plan.learner(
-            name="check",
-            model=plan.model,
-            optimizer=plan.optimizer,
-            seed=plan.config.seed,
-            attack=None,
-            threads=1,
-            **options,
-        )
-        values = learner.gradient(batch)[1].values
-        again = learner.gradient(batch)[1].values
+        learner = build()
+        values = _gradient(learner, batch)
+        again = _gradient(learner, batch)
+        if has_peers and hasattr(learner, "require_equal_writes"):
+            learner.require_equal_writes(batch, _passes(plan))
     if not (on_gpu or np.array_equal(values, again, equal_nan=True)):
         raise ConfigError(
             "learners.model gave two different gradients for one batch, so it cannot be resumed "
-            "or voted on. Keep state in buffers, and draw random numbers only with torch."
+            f"or voted on. Keep state in buffers, and {GLOBAL_DRAWS}."
         )
     with _stage("the optimizer step"):
         values = np.nan_to_num(values, posinf=0, neginf=0)  # identical samples can cause NaN
-        learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
+        update = Update(step=0, values=values, heard=(), missing=(), suspects={}, reason="")
+        learner.apply(update)
         state = learner.state()
+        if has_peers:
+            learner = build()
+            _gradient(learner, batch)
+            learner.apply(update)
+    if has_peers and digest_of_weights(learner.state()) != digest_of_weights(state):
+        raise ConfigError(
+            "Two learners have different weights after the same update. In learners.optimizer "
+            f"and in the network's constructor, {GLOBAL_DRAWS}."
+        )
     with _stage("validation"):
         losses = learner.evaluate_windows({"check": arrays}, state)
     _check_criterion(plan, losses)

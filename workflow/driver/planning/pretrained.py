@@ -15,6 +15,7 @@ from workflow.errors import ConfigError
 from workflow.ingest.contracts import ContractCheck
 from workflow.model_abilities import ModelAttributes, supports
 from workflow.types import Array
+from workflow.windows.steps import INPUT, MESH, TARGET
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +53,12 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         source = plugins.load(f"{SOURCES}:pretrained_facts", KEY)(path)
     if source is not None:
         model = with_fields(model, network_seed=source["network_seed"])
+        fixed = (source["normaliser"] or {}).get("fixed")
+        wants_them = ModelAttributes(model).init_strict if asked is None else asked
+        if fixed and wants_them and getattr(normaliser, "fixed", None) == {}:
+            normaliser = dataclasses.replace(normaliser, fixed=fixed)
+    elif path and by_default and asked is None:
+        _warn_of_other_function(model, normaliser)
     keeps = asked
     if keeps is None:
         is_whole = ModelAttributes(model).init_strict
@@ -70,13 +77,34 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
     )
 
 
+def _warn_of_other_function(model: Any, normaliser: Any) -> None:
+    """Say why a network from another tool may not compute here what it computed there."""
+    if hasattr(normaliser, "freeze_after"):
+        known = {*getattr(normaliser, "fixed", ()), *normaliser.raw}
+        if TARGET in known and getattr(normaliser, "history", None):
+            known.add(INPUT)
+        if estimated := sorted(model.needs().keys() - known - {*MESH}):
+            log.warning(
+                "%s: the file has no normalisation, so that of '%s' is estimated anew and the "
+                "predictions change. Give the mean and std of its training in "
+                "transforms.normaliser.fixed, or set transforms.normaliser=null for raw values. %s",
+                *(KEY, estimated[-1], ONLY_WEIGHTS),
+            )
+    if getattr(model, "predict_change", False):
+        log.warning(
+            "%s: with predict_change, the network's output is scaled and added to its input, "
+            "unlike in its own training. Set learners.model.predict_change=false. %s",
+            *(KEY, ONLY_WEIGHTS),
+        )
+
+
 def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
     """Return whether the source's statistics mean the same to this normaliser; warn if not."""
     theirs = source["normaliser"] or {}
     why = "cannot be frozen"
     if normaliser is None or hasattr(normaliser, "freeze_after"):
         own = plugins.spec(normaliser) if normaliser else {}
-        theirs = {"raw": [], **theirs}  # earlier releases lack it
+        theirs = {"raw": [], "fixed": {}, **theirs}  # earlier releases lack them
         keys = sorted({"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"})
         other = next((key for key in keys if theirs.get(key) != own.get(key)), None)
         if other is None:

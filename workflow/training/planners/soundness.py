@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from workflow.averaging.blocks import SAME_WITHIN, BlockReport, Checks, Objection, explains
+from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.training.membership.divergence import DivergenceResolver, Losses
@@ -49,6 +50,7 @@ class Verdict:
         checksums: Those before that step by learner, if they differ.
         suspects: Among the gradients of that step.
         contradictory: Whether ranks objected to it, but too few for the same reason.
+        cause: Of the differing checksums, if it lies in the model.
     """
 
     agreed: dict[int, float] = field(default_factory=dict)
@@ -56,6 +58,7 @@ class Verdict:
     checksums: Mapping[ActorHandle, float] = field(default_factory=dict)
     suspects: Sequence[Suspect] = ()
     contradictory: bool = False
+    cause: str = ""
 
 
 class Soundness:
@@ -142,6 +145,8 @@ class Soundness:
         stated = {assignment.nodes[rank]: value for rank, value in checksums.items() if value}
         if len(set(stated.values())) > 1:
             verdict.checksums = stated
+            causes = [report.cause for report in reports.values() if report.cause]
+            verdict.cause = causes[0] if len(causes) > self._tolerated() else ""
         elif len(set(stated.values())) == 1 < len(stated):
             verdict.agreed[verdict.step] = next(iter(stated.values()))
         self._resolver.note_agreed(verdict.agreed)
@@ -157,6 +162,8 @@ class Soundness:
         Raises:
             QuorumError: The weights keep diverging, and no learner stands out.
         """
+        if verdict.cause:
+            raise QuorumError(verdict.cause)
         verdict, unchecked = self._late or (verdict, None)  # a queued block may have followed it
         self._late = None
         if verdict.checksums:
