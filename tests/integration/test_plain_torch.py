@@ -68,7 +68,7 @@ def test_a_killed_learner_changes_no_bit(kind, ray_session, tmp_path):
     [
         (f"{KIND}=pinn", 0, "dry run passed"),
         (f"{KIND}=shape", 2, "h = self.a(x[:, :1])"),
-        (f"{KIND}=numpy", 0, "dry run passed"),
+        (f"{KIND}=numpy", 2, "two different gradients"),
         ("replay.batch_size=1", 2, "more than 1 value per channel"),
         ("transforms.chain.0.size=5", 2, ".reshape(size)"),
     ],

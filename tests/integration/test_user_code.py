@@ -45,7 +45,7 @@ def test_batches_of_one_sample_are_recent_or_replayed(tmp_path, inline, monkeypa
     seen, batch = [], Shard.batch
 
     def watched(*arguments):
-        seen.append((made := batch(*arguments))[1])
+        seen.append((made := batch(*arguments))[1].gather())
         return made
 
     if inline:

@@ -3,7 +3,7 @@
 import argparse
 import random
 import threading
-from collections import defaultdict, deque
+from collections import deque
 from functools import partial
 from pathlib import Path
 
@@ -76,7 +76,7 @@ def prefixed(prefix, module):
         lambda net: {
             "model": net.state_dict(),
             "rng": random.Random(),
-            "log": defaultdict(int, a=deque([1, 2])),
+            "log": deque([1, 2]),
         },
     ],
 )

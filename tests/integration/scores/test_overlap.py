@@ -91,7 +91,7 @@ def same_start(seed, rate):
 
 def test_equal_fields_with_other_parameters_are_other_samples():
     source = ensemble(6, same_start)
-    source["ensemble"]["parameters"] = {"rate": [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]}
+    source["ensemble"] = {"design": "grid", "parameters": {"rate": [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]}}
     settings = config(source)
     settings["transforms"]["chain"] = [
         {"use": "transforms.fields:Channels", "records": ["u"], "name": "target"},
