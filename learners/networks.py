@@ -22,7 +22,7 @@ from learners.protocols import Model
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.runtime.failures import explain_failure
-from learners.state.snapshots import remember_constants
+from learners.state.snapshots import remember_constants, with_weights
 from workflow import ragged
 from workflow.context_arrays import HISTORY, STEP, without_context
 from workflow.errors import ConfigError
@@ -33,6 +33,7 @@ from workflow.windows.steps import TARGET, count_steps
 MAX_PARAMETERS = 2**31
 
 T = TypeVar("T")
+Device = torch.device | str | None
 
 _spare_generators: list[np.random.BitGenerator] = []  # swapping one is faster than saving its state
 
@@ -123,6 +124,49 @@ def on_cpu(model: Any, *, instead_of: tuple[str, ...] = ("cuda", "auto")) -> Any
         changed["device"] = "cpu"
     same = all(changed[name] is value for name, value in inner.items())
     return model if same else dataclasses.replace(model, **changed)
+
+
+def without_autocast(model: Any) -> Any:
+    """Return the model in float32, as CPUs have few fast kernels for bfloat16."""
+    if not dataclasses.is_dataclass(model) or not getattr(model, "autocast", None):
+        return model
+    wraps = "autocast" not in vars(model) and "model" in vars(model)
+    changed = {"model": without_autocast(vars(model)["model"])} if wraps else {"autocast": None}
+    return dataclasses.replace(model, **changed)  # type: ignore[type-var]
+
+
+def load_network(
+    model: Any,
+    seed: int,
+    state: Mapping[str, Array],
+    *,
+    device: Device = None,
+    adapt: Callable[[nn.Module], object] = lambda network: None,
+) -> tuple[Any, nn.Module]:
+    """Return a model for this machine, and its network in eval mode with a state's weights.
+
+    Args:
+        model: The plug-in.
+        seed: That of its run.
+        state: Has the weights.
+        device: By default the GPU, if there is one and the model names no other device.
+        adapt: Changes the network before it gets the weights.
+
+    Raises:
+        ConfigError: PyTorch cannot use the device.
+    """
+    if device is None:
+        model = on_available_device(model)
+        device = "cuda" if wants_gpu(model) else None
+    else:
+        model = on_cpu(model)
+    try:
+        torch.empty(0, device=device)
+    except (AssertionError, RuntimeError, TypeError) as e:
+        raise ConfigError(f"The model cannot be put on the device {device!r}: {e}") from e
+    network = build_network(model, seed)
+    adapt(network)
+    return model, for_inference(with_weights(network, state).to(device))
 
 
 def wants_gpu(model: Any) -> bool:

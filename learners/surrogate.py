@@ -40,16 +40,12 @@ from learners.inference.fill_values import without_fills
 from learners.inference.rollout import input_frames, roll_out
 from learners.inference.self_check import verify, verify_weights
 from learners.networks import (
-    build_network,
-    for_inference,
+    Device,
     infer,
+    load_network,
     loss_terms,
-    on_available_device,
-    on_cpu,
     seeded_rng,
-    wants_gpu,
 )
-from learners.state.snapshots import with_weights
 from learners.supervised import Supervised
 from workflow import plugins, ragged
 from workflow.compat import canonical_specs
@@ -129,7 +125,7 @@ class Surrogate:
         if len(inputs) == 1 and isinstance(inputs[0], Mapping):
             return self.predict(inputs[0])
         if any(isinstance(value, Tensor) for value in inputs):
-            device = next(self.network.parameters()).device
+            device = next(value.device for value in inputs if isinstance(value, Tensor))
             return self._module(*(torch.as_tensor(value, device=device) for value in inputs))
         names = self._input_names()
         if len(inputs) != len(names):
@@ -148,7 +144,7 @@ class Surrogate:
         """Return the model as a differentiable module whose tensors have the units of the samples.
 
         It takes one tensor (samples, ...) for each of the model's `inputs`, and shares its
-        parameters with `network`.
+        parameters with `network`. Its results are on the device of the first tensor.
 
         Raises:
             DataError: The model has `collate`, or no `predict`.
@@ -555,7 +551,9 @@ def require_onnx(*more: str) -> None:
             raise ConfigError(f"ONNX files require {package}. Run: {install_command('onnx')}")
 
 
-def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
+def load(
+    path: str | Path, *, trust: str | tuple[str, ...] = (), device: Device = None
+) -> Surrogate:
     """Load a trained model, and warn if it no longer computes what it did.
 
     Args:
@@ -563,24 +561,28 @@ def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
             may still be training; see `Surrogate.latest`.
         trust: Top-level packages, besides Billow's own, whose plug-ins the file may name. Loading
             runs their code, so list only packages that you trust.
+        device: Where the network computes, such as "cpu" or "cuda:1". By default that is the GPU,
+            if there is one. An ONNX graph always runs on the CPU.
 
     Raises:
         CheckpointError: The file is not a valid export, the folder has no checkpoint yet, or
             either names an untrusted plug-in.
     """
     if Path(path).is_dir():
-        return RunFollower(Path(path).absolute(), trust).latest()
-    return load_checked(path, trust, verify)
+        return RunFollower(Path(path).absolute(), trust, device).latest()
+    return load_checked(path, trust, verify, device)
 
 
 class RunFollower:
     """Loads the checkpoint of a folder that `export` would use, again after each new one."""
 
-    def __init__(self, place: Path, trust: str | tuple[str, ...]) -> None:
+    def __init__(self, place: Path, trust: str | tuple[str, ...], device: Device = None) -> None:
         self._place = place
         self._trust = trust
         self._seen = list_checkpoints(place)[:1]
-        self._model = self._load()
+        self._device = device
+        model = self._model = self._load()
+        verify(model.model, model.network, model.about, place)  # later weights have the same code
 
     def latest(self) -> Surrogate:
         """Return the current model. A checkpoint that cannot be read leaves the earlier one."""
@@ -596,8 +598,7 @@ class RunFollower:
     def _load(self) -> Surrogate:
         with _trusting(self._place, self._trust):
             checkpoint, arrays, about = contents(self._place)
-            model = assemble(arrays, about, where=str(checkpoint))
-        verify(model.model, model.network, about, checkpoint)
+            model = assemble(arrays, about, where=str(checkpoint), device=self._device)
         return replace(model, follower=self)
 
 
@@ -607,7 +608,10 @@ def _trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContext
 
 
 def load_checked(
-    path: str | Path, trust: str | tuple[str, ...], check: Callable[..., None]
+    path: str | Path,
+    trust: str | tuple[str, ...],
+    check: Callable[..., None],
+    device: Device = None,
 ) -> Surrogate:
     """Like `load`, with another function in place of the self-check's `verify`."""
     arrays, about, graph = _read(Path(path))
@@ -617,7 +621,7 @@ def load_checked(
             return make(*arguments, where=str(path))
 
     def build() -> Surrogate:
-        built = guarded(assemble, arrays, about)
+        built = guarded(partial(assemble, device=device), arrays, about)
         check(built.model, built.network, about, path)
         return built
 
@@ -639,24 +643,28 @@ def assemble(
     *,
     where: str = "export",
     cpu: bool = False,
+    device: Device = None,
 ) -> Surrogate:
     """Build the model of an export's arrays and header. This trusts all plug-ins that they name."""
     model = plugins.build(about["model"], f"{where}: model")
     if not callable(getattr(model, "build", None)):
         raise CheckpointError(f"{where}: {about['model']} is not a model (it has no build method).")
-    model = on_cpu(model) if cpu else on_available_device(model)
     normaliser = _build_normaliser(about, where=where)
-    network, state = build_network(model, int(about.get("seed", 0))), dict(arrays)
-    try:
-        if "skipped" in about:
-            resolve_name(f"{DEPLOY}.skipping:remove_blocks")(network, about["skipped"])
-        if "encoded" in about:
-            state |= resolve_name(f"{DEPLOY}.encodings:decode_weights")(arrays, about["encoded"])
-    except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
-        raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
-    network = for_inference(with_weights(network.cpu() if cpu else network, state))
-    if not (cpu or "encoded" in about) and wants_gpu(model):
-        network = network.cuda()
+    state = dict(arrays)
+
+    def decompress(network: nn.Module) -> None:
+        try:
+            if "skipped" in about:
+                resolve_name(f"{DEPLOY}.skipping:remove_blocks")(network, about["skipped"])
+            if "encoded" in about:
+                decode = resolve_name(f"{DEPLOY}.encodings:decode_weights")
+                state.update(decode(arrays, about["encoded"]))
+        except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
+            raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
+
+    seed = int(about.get("seed", 0))
+    device = "cpu" if cpu else device
+    model, network = load_network(model, seed, state, device=device, adapt=decompress)
     return Surrogate(
         model=model,
         network=network,

@@ -152,4 +152,4 @@ def _writable(array: Array) -> tuple[Array, bool]:
     whole = array.dtype == np.float32 and array.flags.c_contiguous
     if isinstance(owner, GatheredArray) and whole and owner.shape == array.shape:
         return owner.lend(), owner.finite
-    return np.array(array, dtype=np.float32), False
+    return np.array(array, dtype=np.float32, order="C"), False

@@ -27,6 +27,7 @@ from learners.deploy.reconstruction import (
 )
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
 from learners.inference.self_check import record
+from learners.networks import without_autocast
 from learners.state.snapshots import WEIGHTS, copy_weights
 from workflow.context_arrays import context_of
 from workflow.errors import ConfigError, DataError
@@ -266,7 +267,7 @@ class Exporter:
         surrogate = files.assemble(arrays, about, cpu=True)
         if self._options.format == "safetensors":
             return surrogate
-        return dataclasses.replace(surrogate, model=_without_autocast(surrogate.model))
+        return dataclasses.replace(surrogate, model=without_autocast(surrogate.model))
 
     def _with_noise(self, surrogate: files.Surrogate, samples: Batch) -> Batch:
         if self._options.format != "onnx" or NOISE in samples:
@@ -308,15 +309,6 @@ class _File:
             self.arrays |= {key: array[-1:] for key, array in examples.items()}
         model = onnx_kernels.with_kernels(graph.model, encoded)
         self.content = onnx_file.serialise(model, self.arrays, self.about)
-
-
-def _without_autocast(model: Any) -> Any:
-    """Return the model in float32, because onnxruntime has few bfloat16 kernels for CPUs."""
-    if not dataclasses.is_dataclass(model) or not getattr(model, "autocast", None):
-        return model
-    wraps = "autocast" not in vars(model) and "model" in vars(model)
-    changed = {"model": _without_autocast(vars(model)["model"])} if wraps else {"autocast": None}
-    return dataclasses.replace(model, **changed)  # type: ignore[type-var]
 
 
 def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Array]:

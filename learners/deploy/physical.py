@@ -56,13 +56,20 @@ class PhysicalModule(nn.Module):
 
     def forward(self, *inputs: Tensor) -> Any:
         """Map tensors (samples, ...) to the result, or to a tuple if there are several."""
-        if not torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
-            self._check(inputs)
+        if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+            results = self._results(inputs)
+        else:
+            device = next(self.network.parameters()).device
+            moved = [x.to(device).contiguous() for x in inputs]
+            self._check(moved)
+            results = [y.to(inputs[0].device) for y in self._results(moved)]
+        return results[0] if len(results) == 1 else tuple(results)
+
+    def _results(self, inputs: Sequence[Tensor]) -> list[Tensor]:
         about = self._surrogate.about
         fills = self._surrogate.contract.fill_values
         tensors, masks = self.normalised([tensor_without_fills(x, fills, about) for x in inputs])
-        results = self.in_units(self.call_model(tensors), masks)
-        return results[0] if len(results) == 1 else tuple(results)
+        return self.in_units(self.call_model(tensors), masks)
 
     def _check(self, inputs: Sequence[Tensor]) -> None:
         if len(inputs) != len(self.inputs):

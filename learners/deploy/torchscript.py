@@ -102,6 +102,7 @@ def capture(
                 function(*example)
             with function.symbolic_lengths():
                 traced = torch.jit.trace(_Guarded(function, shapes), example, check_trace=False)  # type: ignore[no-untyped-call]
+        _follow_input(traced.graph)
         script = Script(traced, shapes, output_names(outputs, function.inputs))
         check(script, script.runner(), surrogate, samples, TOLERANCE, kind=KIND)
     except ConfigError:
@@ -115,6 +116,24 @@ def capture(
     return script
 
 
+def _follow_input(graph: Any) -> None:
+    """Move all that a trace has fixed to the CPU to the device of its first input."""
+    torch._C._jit_pass_inline(graph)
+    constants = graph.findAllNodes("prim::Constant")
+    _, first, *_ = graph.inputs()
+    with graph.insert_point_guard(next(iter(graph.nodes()))):
+        device = graph.insert("prim::device", [first])
+    for node in constants:
+        value = node.output()
+        if value.type().kind() == "DeviceObjType":
+            value.replaceAllUsesWith(device)
+        elif value.type().kind() == "TensorType" and value.toIValue().ndim:
+            with graph.insert_point_guard(node):
+                copy = graph.insertConstant(value.toIValue())
+                value.replaceAllUsesWith(graph.insert("aten::to", [copy, device]))
+    torch._C._jit_pass_dce(graph)
+
+
 def _require_shape(x: Tensor, sizes: list[int], expected: str) -> Tensor:
     """Raise an error unless the sizes fit. Broadcasting would hide a missing axis."""
     fits = x.dim() == len(sizes)
@@ -122,7 +141,7 @@ def _require_shape(x: Tensor, sizes: list[int], expected: str) -> Tensor:
         fits = fits and (sizes[axis] < 0 or sizes[axis] == x.size(axis))
     if not fits:
         raise ValueError(expected + ", got " + str(x.size()))
-    return x
+    return x.contiguous()  # a Fortran array is strided, which `view` would refuse
 
 
 class _Guarded(nn.Module):

@@ -12,8 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from learners.networks import build_network, for_inference, on_available_device
-from learners.state.snapshots import with_weights
+from learners.networks import load_network
 from learners.surrogate import Surrogate
 from workflow.context_arrays import context_of
 from workflow.contract import DataContract
@@ -41,10 +40,10 @@ def make_surrogate(
     model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, step: int = 0
 ) -> Surrogate:
     """Return the model of a checkpoint, for test data that may have invalid cells."""
-    model = on_available_device(model)
+    model, network = load_network(model, seed, state)
     return Surrogate(
         model=model,
-        network=for_inference(with_weights(build_network(model, seed), state)),
+        network=network,
         about={**DataContract(masked=True).to_stored(), "seed": seed, "step": step},
         examples={},
         normaliser=normaliser,

@@ -13,8 +13,7 @@ import numpy as np
 import torch
 
 from learners.data.inputs import without_cloud
-from learners.networks import build_network, for_inference, on_available_device
-from learners.state.snapshots import with_weights
+from learners.networks import for_inference, load_network, on_available_device
 from workflow.errors import ConfigError, DataError
 from workflow.model_abilities import (
     Draws,
@@ -96,7 +95,7 @@ class ModelPredictor:
         self._others = tuple(name for name in needs if name != self.cloud)
         self.spectra = self._others if attributes.spectra is None else attributes.spectra
         if not isinstance(state, torch.nn.Module):
-            state = with_weights(build_network(model, seed), state)
+            _, state = load_network(model, seed, state)
         self._network = for_inference(state)
         self._device = next(self._network.parameters()).device
         self._draws = draws

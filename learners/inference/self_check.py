@@ -1,7 +1,8 @@
 """A small input and its output, by which a loaded model shows that it is the trained one.
 
 Both are computed on the CPU, on a copy of the network. A large field is cut to a corner, and a
-large array is rebuilt from a few of its values, so that the check takes a few kilobytes.
+large array is rebuilt from a few of its values, so that the check takes a few kilobytes. A network
+that is too slow for a CPU is checked only up to the layer that it reaches in time.
 """
 
 from __future__ import annotations
@@ -9,15 +10,25 @@ from __future__ import annotations
 import base64
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.networks import build_network, for_inference, infer, loss_terms, model_tensors, on_cpu
+from learners.networks import (
+    build_network,
+    for_inference,
+    infer,
+    loss_terms,
+    model_tensors,
+    on_cpu,
+    without_autocast,
+)
 from learners.state.snapshots import copy_network, with_weights
 from learners.supervised import Supervised
 from workflow import ragged
@@ -32,7 +43,9 @@ from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 
-VERSION = 1
+VERSION = 2  # is computed without autocast, and may end at a layer
+LAYER = "layer:"  # begins the name of such an output
+LONGEST_S = 5.0
 KEPT_VALUES = 251  # of an array; a prime, so that the repetition follows no axis
 LARGE_VALUES, CORNER = 2**15, 32  # a larger field is cut to so many cells along each axis
 MAX_VALUES = 2**24  # of an input that cannot be cut
@@ -59,11 +72,24 @@ def condense(batch: Mapping[str, Array]) -> list[Encoded]:
     return [_encoded(cut), _encoded(first)]
 
 
-def record(model: Any, make_copy: Callable[[], nn.Module], inputs: list[Encoded]) -> dict[str, Any]:
+def is_large(given: Encoded) -> bool:
+    """Return whether an input has a whole large field."""
+    shapes = (array["shape"] for array in given.values())
+    return any(math.prod(s) > LARGE_VALUES and max(s[2:] or s) > CORNER for s in shapes)
+
+
+def record(
+    model: Any,
+    make_copy: Callable[[], nn.Module],
+    inputs: list[Encoded],
+    within_s: float = LONGEST_S,
+) -> dict[str, Any]:
     """Return the entry of a checkpoint for copies of a network, or {} if no input can be used."""
+    model = without_autocast(model)  # bfloat16 can take eight times as long on a CPU
+    until = time.monotonic() + within_s
     for given in inputs:
         try:
-            outputs = _outputs(model, make_copy(), given)
+            outputs = _outputs(model, make_copy(), given, lambda _: time.monotonic() > until)
         except Exception as e:  # such as a network for one grid, or with kernels only for GPUs
             log.info("The model cannot check itself on an input: %s", describe_error(e))
         else:
@@ -74,11 +100,16 @@ def record(model: Any, make_copy: Callable[[], nn.Module], inputs: list[Encoded]
 def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: object) -> None:
     """Warn if a loaded network does not give the output in a checkpoint's or export's metadata."""
     check = facts.get(SELF_CHECK)
-    if not isinstance(check, Mapping) or check.get("version") != VERSION:
+    if not isinstance(check, Mapping) or check.get("version") not in (1, VERSION):
         return
+    if check["version"] > 1:
+        model = without_autocast(model)
 
     def distance(known: Encoded | None = None) -> float:
-        outputs = (_outputs(model, copy_network(network), check["input"]) for _ in range(2))
+        is_last = check["output"].__contains__
+        outputs = (
+            _outputs(model, copy_network(network), check["input"], is_last) for _ in range(2)
+        )
         return _distance(known or _encoded(next(outputs)), _encoded(next(outputs)))
 
     tolerance = HALF_TOLERANCE if getattr(model, "autocast", None) else TOLERANCE
@@ -109,8 +140,13 @@ def verify_weights(
             verify(model, with_weights(build_network(model, facts["seed"]), state), facts, where)
 
 
-def _outputs(model: Any, network: nn.Module, given: Encoded) -> dict[str, Array]:
-    """Return a network's own first output and any predictions, or else the loss terms."""
+def _outputs(
+    model: Any, network: nn.Module, given: Encoded, is_last: Callable[[str], bool]
+) -> dict[str, Array]:
+    """Return a network's own first output and any predictions, or else the loss terms.
+
+    If `is_last` accepts the name of a layer as that first returns, its output takes their place.
+    """
     if sum(math.prod(array["shape"]) for array in given.values()) > MAX_VALUES:
         raise ValueError("it is too large")
     model, network = on_cpu(model), for_inference(network.cpu())
@@ -118,15 +154,27 @@ def _outputs(model: Any, network: nn.Module, given: Encoded) -> dict[str, Array]
     tensors = model_tensors(model, arrays, where="self-check", device=torch.device("cpu"), step=0)
     outputs: dict[str, Any] = {}
 
-    def keep(module: nn.Module, inputs: object, output: object) -> None:
-        if isinstance(output, Tensor):
-            outputs["network"] = output
+    returned = set()
+
+    def keep(name: str, module: nn.Module, inputs: object, output: object) -> None:
+        ends = module is network or (name not in returned and is_last(name))
+        returned.add(name)
+        if (
+            ends
+            and isinstance(output, Tensor)
+            and (module is network or output.is_floating_point())
+        ):
+            outputs["network" if module is network else name] = output
             raise _NetworkReturned
 
     with GlobalState(0).active():
-        with network.register_forward_hook(keep), suppress(_NetworkReturned):
+        with ExitStack() as hooks, suppress(_NetworkReturned):
+            for path, module in network.named_modules():
+                if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                    hooks.enter_context(module.register_forward_hook(partial(keep, LAYER + path)))
             outputs |= infer(lambda: loss_terms(model, network, tensors))
-        if supports(model, Predicts) and not isinstance(model, Supervised):
+        is_whole = returned.isdisjoint(outputs)
+        if is_whole and supports(model, Predicts) and not isinstance(model, Supervised):
             with suppress(Exception):  # it need not take the arrays of several steps
                 outputs |= infer(lambda: model.predict(network, tensors))
     return {name: output.detach().float().numpy() for name, output in outputs.items()}

@@ -23,3 +23,11 @@ def test_it_loads_unless_any_array_is_damaged(tmp_path, name):
         (tmp_path / name).write_bytes(content)
         with pytest.raises(billow.CheckpointError, match="do not match their checksum"):
             billow.load_model(tmp_path / name)
+
+
+def test_its_self_check_of_version_2_notices_other_code(monkeypatch, caplog):
+    assert billow.load_model(FOLDER / "model.safetensors").about["self_check"]["version"] == 2
+    assert not caplog.text
+    monkeypatch.setattr("torch.nn.Conv1d.forward", lambda self, x: 2 * x)
+    billow.load_model(FOLDER / "model.safetensors")
+    assert "another output" in caplog.text

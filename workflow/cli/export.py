@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
+
+from workflow.errors import sanitise_text
 
 WHAT = "export the trained model as one file"
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
@@ -76,12 +79,36 @@ def run(options: argparse.Namespace) -> int:
             for name, shape in graph["inputs"].items()
         )
         print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")
+    for line in describe_arrays(about):
+        print(sanitise_text(line))
     if report.table:
         # The table's keys are released, so they keep the older word.
         table = {key.replace("held-out", "validation"): row for key, row in report.table.items()}
         notes = [note.replace("held-out", "validation") for note in report.notes]
         print(format_table(table), *notes, sep="\n")
     return 0
+
+
+def describe_arrays(about: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the order of the channels and of the axes, which no shape shows."""
+    from workflow import off_grid
+    from workflow.contract import DataContract
+
+    contract = DataContract.from_stored(about)
+    for name, array in contract.arrays.items():
+        if name in about["arrays"] and array.channels:
+            labels = (f"{label} [{unit}]" if unit else label for label, unit in array.channels)
+            yield f"Channels of {name}: {', '.join(labels)}"
+    grids: dict[str, list[str]] = {}
+    for record, dimensions in contract.dimensions.items():
+        grid = [one for one in dimensions if one.size]
+        if not off_grid.are_indices(grid):
+            grid.reverse()  # a contract lists x first
+        axes = ", ".join(f"{one.name or one.axis}: {one.size}" for one in grid)
+        if grid:
+            grids.setdefault(axes, []).append(record)
+    for axes, records in grids.items():
+        yield f"Axes of {', '.join(records)} in the training data, the fastest last: ({axes})"
 
 
 def format_table(table: Mapping[str, Mapping[str, float]]) -> str:

@@ -12,6 +12,9 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"(?i)\bdeg(?:rees?)?[ _.]*c(?:elsius)?\b|\bcelsius\b": "degC",
     r"(?i)\bdeg(?:rees?)?[ _.]*k(?:elvin)?\b|\bkelvin\b": "K",
     r"(?i)\bdegrees?_?(?:north|east|n|e)\b": "degree",
+    r"(?i)\bmet(?:er|re)s?\b": "m",
+    r"(?i)\bpascals?\b": "Pa",
+    r"\bdegC(?=\s*\S)": "K",  # in a product, it is a difference
     r"\bmb\b": "millibar",
     r"^\s*/": "1/",
     r"(?<=[A-Za-z])(?<!\d[eE])(-?\d)": r"^\1",

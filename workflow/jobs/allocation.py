@@ -72,7 +72,7 @@ class Allocation:
         )
         self.address, self.signalled, self.head_failed = "", False, False
         self.simulation: subprocess.Popen[bytes] | None = None
-        self._ray: subprocess.Popen[bytes] | None = None  # the only node, or srun for all
+        self._ray: subprocess.Popen[bytes] | None = None  # srun
         self._pids: dict[str, int] = {}  # of the nodes that are ready
         self._errors: list[str] = []
 
@@ -86,11 +86,11 @@ class Allocation:
         words += [f"--simulation-gpus={self._simulation_gpus}"]
         if self._settings.interface:
             words.append(f"--interface={self._settings.interface}")
-        if len(self.nodes) > 1:
-            step = [*_srun(self.nodes, len(self.nodes)), *self._request(), "--whole"]
-            step += ["--cpu-bind=none", "--mpi=none", "--input=all", "--job-name=ray"]
-            step += ["--no-kill", "--kill-on-bad-exit=0", "--wait=0"]
-            words = [*step, *words, f"--first={self.nodes[0]}"]
+        # Also on one node, as only a step gets the credentials for Slingshot, and early signals.
+        step = [*_srun(self.nodes, len(self.nodes)), *self._request(), "--whole"]
+        step += ["--cpu-bind=none", "--mpi=none", "--input=all", "--job-name=ray"]
+        step += ["--no-kill", "--kill-on-bad-exit=0", "--wait=0"]
+        words = [*step, *words, f"--first={self.nodes[0]}"]
         ray = self._ray = subprocess.Popen(
             words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self.environment, bufsize=0
         )

@@ -108,19 +108,23 @@ def _all_reduces(
     except ConfigError as e:
         yield Finding("cluster", "all-reduce", False, str(e))
         return
-    for tested in [scheme, GLOO_COLLECTIVE] if scheme == NCCL else [scheme]:
+
+    def attempt(tested: str, when: str = "") -> Finding:
         specs = group_specs(offered, tested, timeout_s=CONNECT_S, secret=secrets.token_bytes(32))
         calls = [executor.call(r, "listen", spec) for r, spec in zip(ranks, specs, strict=True)]
         results = results_of(executor, calls)
         if all(passed for passed, _ in results):
             endpoints = [endpoint for _, endpoint in results]
-            results = results_of(
-                executor, [executor.call(r, "all_reduce", endpoints) for r in ranks]
-            )
+            calls = [executor.call(rank, "all_reduce", endpoints) for rank in ranks]
+            results = results_of(executor, calls)
+        what = f"{tested} between {among}{when}"
         if errors := [why for passed, why in results if not passed]:
-            yield Finding("cluster", "all-reduce", False, f"{tested} between {among}: {errors[0]}")
-            continue
+            return Finding("cluster", "all-reduce", False, f"{what}: {errors[0]}")
         size, took_s = 4 * VALUES, max(took_s for _, took_s in results)
-        text = f"{tested} between {among}: {size // 2**20} MiB at {size / took_s / 1e9:.3g} GB/s"
-        yield Finding("cluster", "all-reduce", True, text)
-        return
+        text = f"{what}: {size // 2**20} MiB at {size / took_s / 1e9:.3g} GB/s"
+        return Finding("cluster", "all-reduce", True, text)
+
+    first = attempt(scheme)
+    yield first
+    if scheme == NCCL:  # each attempt ends by aborting its communicator, as a recovery does
+        yield attempt(NCCL, " after an abort") if first.passed else attempt(GLOO_COLLECTIVE)

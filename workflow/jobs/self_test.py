@@ -15,6 +15,7 @@ import numpy as np
 
 from workflow import streams
 from workflow.driver.folder import PACKAGES, _version
+from workflow.errors import ConfigError
 from workflow.process.parent_death import PARENT_PID, exit_with_parent
 from workflow.streams.sst.contact import Contact, read_contact
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
@@ -30,7 +31,7 @@ def versions() -> dict[str, str | None]:
     found = {"python": sys.version.split()[0]} | {name: _version(name) for name in PACKAGES}
     try:  # a site's own build may have no package metadata, or hide the wheel
         from workflow.streams.adios.engine import adios2
-    except ImportError:
+    except (ConfigError, ImportError):
         return found | {"adios2": None}
     return found | {"adios2": adios2.__version__}
 

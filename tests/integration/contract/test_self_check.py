@@ -10,7 +10,7 @@ import pytest
 import billow
 from tests.integration.contract.kit import NEXT, SEEN, SPY, command, config, run, waves, write
 from workflow.cli.app import main
-from workflow.state.checkpoint import FACTS, list_checkpoints
+from workflow.state.checkpoint import FACTS, list_checkpoints, read_metadata
 
 MINE = """
 import random
@@ -188,3 +188,28 @@ def test_a_resume_notices_a_generator_that_does_not_repeat(ignores_seed):
     for sample in SEEN["run"]:
         before, after = np.frombuffer(sample, np.float32).reshape(2, 4, 6)
         np.testing.assert_array_equal(np.roll(before, 1, axis=-1), after)
+
+
+@pytest.mark.medium
+def test_a_slow_network_is_checked_at_the_end_and_up_to_a_layer(edit, monkeypatch, caplog):
+    monkeypatch.setattr("learners.replica.validation.FREE_CHECK_S", 0.0)
+    monkeypatch.setattr("learners.replica.validation.LONGEST_S", 1e-9)
+    train("learners.checkpoint_every=1", autocast="bfloat16")
+    last, *earlier = (
+        read_metadata(path).get("self_check") for path in list_checkpoints(Path("run"))
+    )
+    assert ([*last["output"]], earlier) == (["layer:layer"], [None, None])
+    exported("run")
+    assert not caplog.text
+    edit("self.layer(u)", "self.layer(1.001 * u)")  # less than the rounding of bfloat16
+    billow.load_model("run", trust="checked")
+    assert "another output" in caplog.text
+
+
+@pytest.mark.medium
+def test_later_weights_of_a_loaded_model_are_not_checked_again(edit, monkeypatch):
+    train()
+    model = billow.load_model("run", trust="checked")
+    billow.resume("run", "limits.max_steps=5", inline=True)
+    monkeypatch.delattr("learners.surrogate.verify")
+    assert model.latest().about["step"] == 5

@@ -348,7 +348,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         )
         others = [name for name in self._learners.in_step() if name != source.name]
         checker = self._learners.members[others[0]] if others and not final else source
-        snapshot.check = self._request_check(checker.node)  # while the source copies its state
+        snapshot.check = self._request_check(checker.node, final)  # beside the source's copy
         if final:
             snapshot.losses = self._validation.alone(source.node, data.moments)
         else:
@@ -376,10 +376,11 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self._expect(snapshot, reducer, self._timeout_s)
         return snapshot
 
-    def _request_check(self, learner: ActorHandle) -> ActorFuture | None:
+    def _request_check(self, learner: ActorHandle, final: bool) -> ActorFuture | None:
         if not hasattr(self._plan.learner, SELF_CHECK):
             return None
-        return self._learners.validate(learner, SELF_CHECK)
+        training_s = None if final else time.time() - (self._training.first_step_at or math.inf)
+        return self._learners.validate(learner, SELF_CHECK, training_s)
 
     def _check_of(self, snapshot: RunSnapshot, digest: str) -> dict[str, Any]:
         """Return the metadata of the self-check, unless it was made with other weights."""

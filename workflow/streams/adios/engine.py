@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.errors import DataError, StreamBroken, StreamError
+from workflow.errors import ConfigError, DataError, StreamBroken, StreamError
 from workflow.process import channel
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
@@ -50,6 +50,10 @@ DTYPES = {
     **{f"uint{bits}_t": f"u{bits // 8}" for bits in (8, 16, 32, 64)},
 }
 
+NO_ADIOS2 = (
+    "Streams and BP files need ADIOS2 2.12 or later with its Python package. Its wheels are for "
+    "x86-64. Elsewhere, load your site's module, or compile it with: pip install adios2"
+)
 WRITER_GONE = "Writer failed before returning data"  # SST's error text
 AT_ONCE = (
     256  # requests in flight; SST searches them all for each reply, so 12,000 are 4 times slower
@@ -66,6 +70,8 @@ def _import_without_torch() -> tuple[Any, Any]:
     try:
         import adios2
         import adios2.bindings
+    except ModuleNotFoundError as e:
+        raise ConfigError(NO_ADIOS2) from e
     finally:
         if hidden:
             del sys.modules["torch"]

@@ -63,6 +63,7 @@ class Connector:
         on_gpus: Whether all learners of the last group had a GPU.
         on_device: Whether the current group's gradients stay on the GPUs.
         collective: Whether it takes the mean with torch.distributed's all-reduce.
+        nccl_worked: Whether NCCL has connected in this run.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Connector:
         self._inline = inline
         self._wanted: str = AUTO if inline else config.cluster.scheme
         self._nccl_error = ""  # why it was given up
+        self.nccl_worked = False
         self._tried: str | None = None  # the scheme of the last handshake
         self._must_repeat = config.reducer.votes and config.reducer.tolerance is None
         self.on_gpus = self.on_device = self.collective = False
@@ -114,6 +116,7 @@ class Connector:
         places = self.places(survey, range(len(nodes)))
         endpoints = yield Request("listen", [(place, survey.shape) for place in places], alike=True)
         yield Request("connect", [(endpoints, self.plan, self.replicas)] * len(nodes), alike=True)
+        self.nccl_worked |= self.uses_nccl and len(nodes) > 1
         learners = sum(node.kind == "learner" for node in nodes)
         devices = [offered.device for offered in survey.offered[:learners]]
         hardware = {"scheme": survey.scheme, "devices": devices}
@@ -210,16 +213,17 @@ class Connector:
         """Whether the last handshake chose NCCL."""
         return self._tried == NCCL
 
-    def give_up_nccl(self, why: str) -> None:
-        """Use Gloo from now on, unless the config demands NCCL."""
+    def give_up_nccl(self, why: str) -> bool:
+        """Use Gloo from now on, or return False if the config demands NCCL."""
         if self._wanted != AUTO:
-            return
+            return False
         self._nccl_error = why
         log.warning(
             "NCCL cannot connect (%s). Using Gloo, which copies every gradient through host "
             "memory. Run `billow doctor` with NCCL_DEBUG=INFO to find the cause.",
             why,
         )
+        return True
 
     def _check_repeatability(
         self, nodes: Sequence[ActorHandle], example: Any

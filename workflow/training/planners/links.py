@@ -9,6 +9,7 @@ Under NCCL, all ranks of a host take the place of one. If no host stands out, `N
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
@@ -24,6 +25,8 @@ from workflow.training.planners import pairs
 from workflow.training.planners.handshake import Connector, Survey
 from workflow.training.planners.nccl_ladder import NcclLadder
 from workflow.training.reducer_group import ReducerGroup
+
+log = logging.getLogger(__name__)
 
 Pair = tuple[int, int]
 
@@ -102,6 +105,11 @@ class LinkTester:
         """Count a failure of unknown cause. If no pair shows it, leave out each learner in turn."""
         self._failures += 1
         self._why = why
+        if self._connector.uses_nccl and not self._connector.nccl_worked:  # tests would hang too
+            if self._failures < FAILURES:
+                log.warning("NCCL did not connect (%s). Trying again.", why)
+            elif self._connector.give_up_nccl(why):
+                self._failures = 0
         if self._all_pairs_work:
             names = sorted(self._learners.members, key=actor_index)
             self._set_aside({names[self._next_guess % len(names)]: f"the group fails ({why})"})
