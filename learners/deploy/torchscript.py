@@ -127,7 +127,7 @@ def _follow_input(graph: Any) -> None:
         value = node.output()
         if value.type().kind() == "DeviceObjType":
             value.replaceAllUsesWith(device)
-        elif value.type().kind() == "TensorType" and value.toIValue().ndim:
+        elif value.type().kind() == "TensorType" and torch.as_tensor(value.toIValue()).ndim:
             with graph.insert_point_guard(node):
                 copy = graph.insertConstant(value.toIValue())
                 value.replaceAllUsesWith(graph.insert("aten::to", [copy, device]))

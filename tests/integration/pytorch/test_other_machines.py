@@ -21,7 +21,7 @@ class Flat(nn.Linear):
         self.constant = torch.arange(24.0) / 24
 
     def forward(self, x):
-        flat = x.view(-1, 24) + torch.linspace(0, 1, 24, device=x.device)
+        flat = 2 * x.view(-1, 24) - 0.5 + torch.linspace(0, 1, 24, device=x.device)
         return super().forward(flat * self.constant).view(x.shape)
 
 
