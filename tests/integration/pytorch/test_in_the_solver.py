@@ -126,16 +126,17 @@ def test_a_trace_is_never_used_off_its_path(capsys):
 
 def test_a_solver_takes_up_each_checkpoint(tmp_path):
     settings = billow.load_config(kit.config(), "learners.checkpoint_every=4")
-    models = []
+    models, refusals = [], []
 
     def between_steps(run):
         if models:
             models.append(models[-1].latest())
         elif [*run.folder.glob("checkpoints/step-*")]:
             models.append(kit.load())
-        else:
-            with pytest.raises(billow.CheckpointError, match="no usable checkpoint"):
+        elif not refusals:  # later, the writing thread could finish a checkpoint at this moment
+            with pytest.raises(billow.CheckpointError, match="no usable checkpoint") as refusal:
                 kit.load()
+            refusals.append(refusal)
 
     text = json.dumps(settings.model_dump(mode="json", exclude_unset=True))
     summary = run_in(tmp_path, text=text, inline=True, on_turn=between_steps).summary
@@ -144,6 +145,7 @@ def test_a_solver_takes_up_each_checkpoint(tmp_path):
     assert last.about["weights_digest"] == summary["weights_digest"]
     steps = sorted({model.about["step"] for model in models})
     assert len(steps) >= 2
+    assert refusals
     assert len({id(model) for model in models}) == len(steps)
     with pytest.raises(billow.CheckpointError, match="outside the trusted packages"):
         billow.load_model("run")
