@@ -27,6 +27,7 @@ from workflow import ragged
 from workflow.context_arrays import HISTORY, STEP, without_context
 from workflow.errors import ConfigError
 from workflow.model_abilities import ModelAttributes, Predicts, supports, takes_context
+from workflow.streams.global_state import numpy_state
 from workflow.types import Array
 from workflow.windows.steps import TARGET, count_steps
 
@@ -34,8 +35,6 @@ MAX_PARAMETERS = 2**31
 
 T = TypeVar("T")
 Device = torch.device | str | None
-
-_spare_generators: list[np.random.BitGenerator] = []  # swapping one is faster than saving its state
 
 
 def build_network(model: Model, seed: int) -> nn.Module:
@@ -69,18 +68,14 @@ def build_network(model: Model, seed: int) -> nn.Module:
 @contextmanager
 def _seeded_outside_torch(seed: int) -> Iterator[None]:
     """Temporarily seed the global generators of NumPy and Python."""
-    numpy: Any = np.random
-    outer, python_state = numpy.get_bit_generator(), random.getstate()
-    own = _spare_generators.pop() if _spare_generators else np.random.MT19937()
+    of_numpy, of_python = numpy_state(), random.getstate()
     try:
-        numpy.set_bit_generator(own)
-        numpy.seed(seed % 2**32)
+        np.random.seed(seed % 2**32)
         random.seed(seed)
         yield
     finally:
-        numpy.set_bit_generator(outer)
-        random.setstate(python_state)
-        _spare_generators.append(own)
+        np.random.set_state(of_numpy)
+        random.setstate(of_python)
 
 
 @contextmanager

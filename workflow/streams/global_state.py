@@ -64,7 +64,7 @@ class GlobalState:
 def _capture() -> Restore:
     state: Restore = {
         "random": partial(random.setstate, random.getstate()),
-        "numpy": partial(np.random.set_state, _numpy_state()),
+        "numpy": partial(np.random.set_state, numpy_state()),
         "errors": partial(np.seterr, **np.geterr()),
     }
     with suppress(FileNotFoundError):  # a generator may end in a folder that it has deleted
@@ -76,7 +76,8 @@ def _capture() -> Restore:
     return state
 
 
-def _numpy_state() -> Any:
+def numpy_state() -> Any:
+    """Return the state of NumPy's global generator, for `np.random.set_state`."""
     state: Any = np.random.get_state(legacy=False)
     if state["bit_generator"] == "MT19937":  # NumPy restores a list 15 times as fast
         state["state"]["key"] = state["state"]["key"].tolist()

@@ -11,7 +11,7 @@ from torch import nn
 
 import billow
 from learners.learner import TorchLearner
-from learners.networks import update_seed
+from learners.networks import seeded_rng, update_seed
 from tests.integration.pytorch import kit
 from tests.support.blocks import use_long_blocks
 from workflow.cli.app import main
@@ -250,3 +250,11 @@ def test_unequal_writes_are_refused_and_blame_no_learner(capsys, network, overri
 def test_what_no_seed_determines_is_refused(capsys, network, optimizer, cause):
     assert check(config(network, optimizer)) == 2
     assert cause in " ".join(capsys.readouterr().err.split())
+
+
+def test_a_seeded_pass_leaves_the_callers_normal_deviates_alone():
+    np.random.seed(0)
+    drawn = [np.random.normal()]  # NumPy keeps the second of a pair
+    with seeded_rng(1, torch.device("cpu")):
+        np.random.normal()
+    assert [*drawn, *np.random.normal(size=2)] == [*np.random.RandomState(0).normal(size=3)]
