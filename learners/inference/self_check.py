@@ -154,17 +154,18 @@ def _outputs(
     tensors = model_tensors(model, arrays, where="self-check", device=torch.device("cpu"), step=0)
     outputs: dict[str, Any] = {}
 
-    returned = set()
+    returned: set[str] = set()
 
     def keep(name: str, module: nn.Module, inputs: object, output: object) -> None:
-        ends = module is network or (name not in returned and is_last(name))
+        is_first_call = name not in returned
         returned.add(name)
-        if (
-            ends
-            and isinstance(output, Tensor)
-            and (module is network or output.is_floating_point())
-        ):
-            outputs["network" if module is network else name] = output
+        if not isinstance(output, Tensor):
+            return
+        if module is network:
+            outputs["network"] = output
+            raise _NetworkReturned
+        if is_first_call and output.is_floating_point() and is_last(name):
+            outputs[name] = output
             raise _NetworkReturned
 
     with GlobalState(0).active():
