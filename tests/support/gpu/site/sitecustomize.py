@@ -1,25 +1,5 @@
 """Install the stand-in GPU as soon as this process has imported PyTorch."""
 
-import sys
-from importlib.machinery import PathFinder
+from tests.support.after_torch import install_after_torch
 
-
-class AfterTorch:
-    @staticmethod
-    def find_spec(name, path=None, target=None):
-        if name != "torch":
-            return None
-        spec = PathFinder.find_spec(name)
-        execute = spec.loader.exec_module
-
-        def exec_module(module):
-            execute(module)
-            from tests.support.gpu import stand_in
-
-            stand_in.install()
-
-        spec.loader.exec_module = exec_module
-        return spec
-
-
-sys.meta_path.insert(0, AfterTorch)
+install_after_torch("tests.support.gpu.stand_in")
