@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
+    from workflow.cli.python_calls import check, evaluate, export, resume, run
     from workflow.config.loader import Config, load_config
     from workflow.diagnosis.diagnoser import diagnose
-    from workflow.driver.launch import resume, run
     from workflow.errors import (
         BillowError,
         CheckpointError,
@@ -63,8 +63,11 @@ if TYPE_CHECKING:
     )
 
 _EXPORTS = {
-    "run": "workflow.driver.launch:run",
-    "resume": "workflow.driver.launch:resume",
+    "run": "workflow.cli.python_calls:run",
+    "resume": "workflow.cli.python_calls:resume",
+    "check": "workflow.cli.python_calls:check",
+    "evaluate": "workflow.cli.python_calls:evaluate",
+    "export": "workflow.cli.python_calls:export",
     "dataset": "billow._dataset:dataset",
     "Config": "workflow.config.loader:Config",
     "load_config": "workflow.config.loader:load_config",
@@ -146,8 +149,11 @@ __all__ = [
     "Unit",
     "Update",
     "Writer",
+    "check",
     "dataset",
     "diagnose",
+    "evaluate",
+    "export",
     "load_config",
     "load_model",
     "load_run",

@@ -13,14 +13,15 @@ from torch import Tensor
 from workflow.score_units import Scoring, Units
 
 Terms = dict[str, Tensor]
+Calls = list[tuple[Tensor, Terms]]  # for `Scoring.window_loss` and `Scoring.as_trained`
 
-_active: ContextVar[tuple[Scoring, list[Tensor]] | None] = ContextVar("scoring", default=None)
+_active: ContextVar[tuple[Scoring, Calls] | None] = ContextVar("scoring", default=None)
 
 
 @contextmanager
-def scoring_with(scoring: Scoring) -> Iterator[list[Tensor]]:
-    """Apply `in_score_units` within a block. The list receives each call's window loss."""
-    totals: list[Tensor] = []
+def scoring_with(scoring: Scoring) -> Iterator[Calls]:
+    """Apply `in_score_units` within a block. The list receives each call's other losses."""
+    totals: Calls = []
     token = _active.set((scoring, totals))
     try:
         yield totals
@@ -28,10 +29,13 @@ def scoring_with(scoring: Scoring) -> Iterator[list[Tensor]]:
         _active.reset(token)
 
 
-def in_score_units(terms_in: Callable[[Units], Terms]) -> Terms:
+def in_score_units(
+    terms_in: Callable[[Units], Terms], as_trained: Callable[[], Terms] | None = None
+) -> Terms:
     """Return a model's loss terms, given a function that computes them in any units.
 
-    Outside validation the units are the network's own.
+    Outside validation the units are the network's own. `as_trained` gives the terms if training
+    uses yet other units.
     """
     active = _active.get()
     if active is None:
@@ -40,7 +44,10 @@ def in_score_units(terms_in: Callable[[Units], Terms]) -> Terms:
     terms = terms_in(scoring.units)
     of_window = terms if scoring.window_units is None else terms_in(scoring.window_units)
     if "total" in of_window:  # otherwise the caller reports the mistake
-        totals.append(of_window["total"])
+        trained = {}
+        if scoring.as_trained is not None and (as_trained or scoring.units):
+            trained = as_trained() if as_trained else terms_in({})
+        totals.append((of_window["total"], trained))
     return terms
 
 

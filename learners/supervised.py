@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
@@ -297,22 +297,33 @@ class Supervised:
                 update_change_scale(network, target - latest, valid)
             if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()
-            elif learns_change and not self.needs_context:
-                output = self.predict(network, now)[TARGET]
-                scale = change_scale(network, target)
-                predicted_change = (output - latest) / scale
-                true_change = (target - latest) / scale
-                compared = _on_seeds(now, predicted_change, true_change, valid)
-                terms = self._terms(network, *compared, {})
             else:
                 keywords = self._loss_keywords(now, training=training)
                 output = self.predict(network, now)[TARGET]
-                terms = self._terms(network, *_on_seeds(now, output, target, valid), keywords)
+                of_change = None
+                if self.predict_change and not self.needs_context:
+                    of_change = partial(self._change_terms, network, now, output, latest)
+                if training and of_change:
+                    terms = of_change()
+                else:
+                    compared = _on_seeds(now, output, target, valid)
+                    terms = self._terms(network, *compared, keywords, of_change)
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
                 rollout.advance(output)
             if step in trained:
                 yield checked_terms(terms)
+
+    def _change_terms(
+        self, network: nn.Module, arrays: Mapping[str, Tensor], output: Tensor, latest: Tensor
+    ) -> dict[str, Tensor]:
+        """Apply the loss to the changes since the latest frame, in units of the typical one."""
+        scale = change_scale(network, latest)
+        predicted, true = (output - latest) / scale, (arrays[TARGET] - latest) / scale
+        if self._needs_equal_shapes(predicted, true):
+            self._check_shape(predicted, true)
+        compared = _on_seeds(arrays, predicted, true, arrays.get(TARGET + VALID))
+        return self._apply_loss(network, *compared, {})
 
     def _terms(
         self,
@@ -321,6 +332,7 @@ class Supervised:
         target: Tensor,
         valid: Tensor | None,
         keywords: Mapping[str, LossContext],
+        as_trained: Callable[[], dict[str, Tensor]] | None = None,
     ) -> dict[str, Tensor]:
         """Apply the loss. `valid` marks the cells of `target` that count; None means all."""
         if self._needs_equal_shapes(output, target):
@@ -334,7 +346,7 @@ class Supervised:
             return self._apply_loss(network, guess, truth, valid, contexts)
 
         if self._takes_any_units(network, output, target):
-            return in_score_units(terms_in)
+            return in_score_units(terms_in, as_trained)
         return terms_in({})
 
     def _takes_any_units(self, network: nn.Module, output: Tensor, target: Tensor) -> bool:

@@ -37,6 +37,7 @@ from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
 from learners.inference.fill_values import without_fills
+from learners.inference.parameters import ParameterInputs
 from learners.inference.rollout import input_frames, roll_out
 from learners.inference.self_check import verify, verify_weights
 from learners.networks import (
@@ -92,6 +93,7 @@ HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
 MOMENTS, EXAMPLE = "moments/", "examples/"
 
 T = TypeVar("T")
+Named = Mapping[str, Any] | None  # parameters by name
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,22 +118,56 @@ class Surrogate:
     moments: Mapping[str, Array] = field(repr=False)
     follower: RunFollower | None = field(default=None, repr=False, compare=False)
 
-    def __call__(self, *inputs: Any) -> Any:
+    def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any:
         """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
 
         NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Several
-        results are a tuple. One dict of arrays gives a dict, as in `predict`.
+        results are a tuple. One dict of arrays gives a dict. For the keywords, see `predict`.
         """
         if len(inputs) == 1 and isinstance(inputs[0], Mapping):
-            return self.predict(inputs[0])
-        if any(isinstance(value, Tensor) for value in inputs):
-            device = next(value.device for value in inputs if isinstance(value, Tensor))
-            return self._module(*(torch.as_tensor(value, device=device) for value in inputs))
-        names = self._input_names()
-        if len(inputs) != len(names):
-            raise DataError(f"The model takes the arrays {list(names)}, got {len(inputs)}.")
-        first, *others = self.predict(dict(zip(names, inputs, strict=True))).values()
+            return self.predict(inputs[0], parameters=parameters, time_s=time_s)
+        given = (*inputs, *(parameters or {}).values(), time_s)
+        if any(isinstance(value, Tensor) for value in given):
+            device = next(value.device for value in given if isinstance(value, Tensor))
+            tensors = (torch.as_tensor(value, device=device) for value in inputs)
+            return self._module(*tensors, parameters=parameters, time_s=time_s)
+        arrays = self.by_name(self._input_names(), inputs, parameters, time_s)
+        first, *others = self._predict_once(arrays).values()
         return (first, *others) if others else first
+
+    def by_name(
+        self, names: Sequence[str], inputs: Sequence[Any], parameters: Named, time_s: Any
+    ) -> Any:
+        """Return the arrays `names` from the arguments of a call."""
+        advice = self._parameters.advice()
+        if parameters is not None or time_s is not None:
+            names, advice = [name for name in names if name not in self._parameters.vectors], ""
+        if len(inputs) != len(names):
+            raise DataError(f"The model takes the arrays {list(names)}, got {len(inputs)}.{advice}")
+        return self._complete(dict(zip(names, inputs, strict=True)), parameters, time_s)
+
+    def _complete(self, arrays: Any, parameters: Named, time_s: Any) -> Any:
+        """Add the parameters to the arrays, among which they may also be given."""
+        if not isinstance(arrays, Mapping):
+            if not (isinstance(arrays, list) and (parameters or time_s is not None)):
+                return arrays
+            raise DataError("A model with 'collate' takes its parameters in each sample's arrays.")
+        names = {*self._parameters.names} - {*self.about.get("arrays", ())}
+        named = {name: arrays[name] for name in names & arrays.keys()} | dict(parameters or {})
+        if named or parameters is not None or time_s is not None:
+            others = {name: array for name, array in arrays.items() if name not in names}
+            arrays = self._parameters.complete(others, named, time_s)
+        self._parameters.check(arrays, self.examples)
+        return arrays
+
+    @cached_property
+    def _parameters(self) -> ParameterInputs:
+        return ParameterInputs(self.about)
+
+    @property
+    def parameter_ranges(self) -> dict[str, tuple[float, float]]:
+        """The lowest and the highest training value of each parameter that the model takes."""
+        return dict(self._parameters.range_check.ranges)
 
     def _input_names(self) -> Sequence[str]:
         return ModelAttributes(self.model).inputs or self._module.inputs
@@ -157,8 +193,11 @@ class Surrogate:
         """Return the model that its run folder has by now, or this one if there is no other."""
         return self if self.follower is None else self.follower.latest()
 
-    def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
+    def losses(
+        self, arrays: Mapping[str, Array], *, parameters: Named = None, time_s: Any = None
+    ) -> dict[str, float]:
         """Return the mean loss terms of arrays (samples, ...), without random draws."""
+        arrays = self._complete(arrays, parameters, time_s)
 
         def terms_of(network: nn.Module, tensors: Any) -> Mapping[str, Tensor]:
             if wants_context(self.model):
@@ -181,13 +220,22 @@ class Surrogate:
         return seeded_rng(int(seed), next(self.network.parameters()).device)
 
     def predict(
-        self, arrays: Mapping[str, Array], *, seed: int | None = None, draws: int | None = None
+        self,
+        arrays: Mapping[str, Array],
+        *,
+        parameters: Named = None,
+        time_s: Any = None,
+        seed: int | None = None,
+        draws: int | None = None,
     ) -> dict[str, Array]:
         """Predict a model's targets, such as the next fields or the spectra of particle clouds.
 
         Args:
             arrays: Inputs of shape (samples, ...), by name. A model with `collate` takes a list of
                 samples instead, each a dict of arrays.
+            parameters: Those that the model takes, by name: numbers or (samples,). The arrays then
+                lack their channels.
+            time_s: Likewise the time of the target, if the model takes it.
             seed: Makes the draws of a stochastic network repeatable.
             draws: Predict this many times, which gives the shape (samples, draws, ...).
 
@@ -199,6 +247,7 @@ class Surrogate:
             DataError: The model has no `predict`, or an array is missing, unknown or has the wrong
                 shape.
         """
+        arrays = self._complete(arrays, parameters, time_s)
         with self.seeded(seed):
             if draws is None:
                 return self._predict_once(arrays)
@@ -256,6 +305,7 @@ class Surrogate:
             time_s=time_s,
             mesh=mesh or {},
             channels=model.examples[INPUT].shape[1] if INPUT in model.examples else None,
+            axes=model.examples[INPUT].ndim if INPUT in model.examples else 3,
             memory=memory,
         )
         with self.seeded(seed):
@@ -410,8 +460,8 @@ class Surrogate:
         arrays = without_context(arrays)
         if unknown := sorted(arrays.keys() - set(needs)):
             raise DataError(
-                f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'. See "
-                "about['arrays'] for their shapes and units."
+                f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'."
+                f"{self._parameters.advice()} `examples` has samples of them."
             )
         ready = {}
         for name, given in arrays.items():
@@ -446,8 +496,8 @@ class Surrogate:
             if not e.args or e.args[0] not in self.model.needs().keys() - arrays.keys():
                 raise
             raise DataError(
-                f"surrogate: the array {e} is missing; got {sorted(arrays)}. See about['arrays'] "
-                "for its shape and units."
+                f"surrogate: the array {e} is missing; got {sorted(arrays)}. `examples` has "
+                f"samples of it.{self._parameters.advice()}"
             ) from None
 
     def _of_model(self, method: str) -> Any:
@@ -552,7 +602,7 @@ def require_onnx(*more: str) -> None:
 
 
 def load(
-    path: str | Path, *, trust: str | tuple[str, ...] = (), device: Device = None
+    path: str | os.PathLike[str], *, trust: str | tuple[str, ...] = (), device: Device = None
 ) -> Surrogate:
     """Load a trained model, and warn if it no longer computes what it did.
 
@@ -568,8 +618,9 @@ def load(
         CheckpointError: The file is not a valid export, the folder has no checkpoint yet, or
             either names an untrusted plug-in.
     """
-    if Path(path).is_dir():
-        return RunFollower(Path(path).absolute(), trust, device).latest()
+    path = Path(path)
+    if path.is_dir():
+        return RunFollower(path.absolute(), trust, device).latest()
     return load_checked(path, trust, verify, device)
 
 
@@ -603,8 +654,7 @@ class RunFollower:
 
 
 def _trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContextManager[None]:
-    packages = (trust,) if isinstance(trust, str) else tuple(trust)
-    return plugins.guarded(partial(trusted.load_trusted, str(path), packages))
+    return plugins.guarded(partial(trusted.load_trusted, str(path), plugins.package_names(trust)))
 
 
 def load_checked(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -98,6 +98,13 @@ class Scheduled:
             return ScheduledOptimizer(built, _scheduler(self.schedule, built))
         except (ConfigError, TypeError, ValueError, KeyError) as e:
             raise ConfigError(f"learners.schedule: {e}") from e
+
+    def rates(self, steps: int) -> Iterator[float]:
+        """Yield the learning rate of each step, as a network of one parameter would get it."""
+        built = self.build({"weight": nn.Parameter(torch.zeros(1, 1))})
+        for step in range(steps):
+            built.at(step)
+            yield float(built.param_groups[0]["lr"])
 
     def clip(self, values: Tensor) -> Tensor:
         return self.optimizer.clip(values)

@@ -37,6 +37,10 @@ VALIDATE_EVERY = 6  # outputs per input frame, so that at least two thirds of al
 MAX_VALUE = 1e150  # float64 cannot hold the variance of larger values
 NARROW_RANGE = 2.0**-14  # of a parameter's magnitude; float32 has about 1,000 values in it
 EXACT = "If their difference matters, set float64: true."
+SOURCES = (
+    "A parameter is one of the ensemble, a number that the simulation yields or writes, or a "
+    "numeric argument of source.producer that is listed in names."
+)
 
 
 class _FieldStage:
@@ -309,8 +313,9 @@ class Parameters(_FieldStage):
     """Give the simulation's parameters and time to the model, as a vector or constant channels.
 
     Attributes:
-        names: The parameters, in order. By default all of them, in alphabetical order. After
-            `NextStep`, "interval_s" is the time from the previous frame to each target.
+        names: The parameters, in order. They may be numeric arguments of the producer. By default,
+            those of the ensemble and those that the simulation writes, in alphabetical order.
+            After `NextStep`, "interval_s" is the time from the previous frame to each target.
         time: Append the frame's time [s]. After `NextStep`, values are those of each target.
         name: Name of the output vector.
         append_to: Append one constant channel per value to this array, instead of making a vector.
@@ -394,12 +399,12 @@ class Parameters(_FieldStage):
         for name in names:
             if name not in known:
                 hint = suggest_name(name, known) if known else " It has none."
-                raise ConfigError(f"Parameters: the source has no parameter '{name}'.{hint}")
+                raise ConfigError(
+                    f"Parameters: the source has no parameter '{name}'.{hint} {SOURCES}"
+                )
         values = np.array([known[name] for name in names] + [time_s] * self.time, np.float64)
         if not values.size:
-            raise ConfigError(
-                "Parameters has no values. Have the simulation write parameters, or set time: true."
-            )
+            raise ConfigError(f"Parameters has no values. Set names, or time: true. {SOURCES}")
         return meshes.narrowed([(values, 1.0)])
 
 

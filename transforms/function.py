@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 import numpy as np
 
@@ -49,6 +50,11 @@ class Function:
         """Whether the function takes a random generator."""
         return "rng" in (parameters_of(self.function.target) or ())
 
+    @cached_property
+    def takes_arrays(self) -> bool:
+        """Whether the function gets only the frame's arrays."""
+        return next(iter(parameters_of(self.function.target) or ()), None) == "arrays"
+
     def needs(self) -> tuple[str, ...]:
         return self.records
 
@@ -69,9 +75,8 @@ class Function:
             )
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
-        names = list(parameters_of(self.function.target) or ())
-        first = dict(frame.arrays) if names[:1] == ["arrays"] else frame
-        keywords = {"rng": rng} if "rng" in names else {}
+        first = dict(frame.arrays) if self.takes_arrays else frame
+        keywords = {"rng": rng} if self.draws else {}
         try:
             result = self.function(first, **keywords)
         except KeyError as e:  # a record that the frame lacks, or else a bug in the function

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import google_crc32c
 import numpy as np
@@ -13,13 +13,17 @@ from workflow.types import Array
 VALUES = 2048  # of a large array that are hashed, together with a faster checksum of all
 CAPACITY = 2**16  # fingerprints that are kept of a run
 UNKNOWN = 0
+OF_ARRAYS = 2**32 - 1
 TRAINED = "trained"  # key of the validation state in a checkpoint
 
 
-def fingerprint(arrays: Mapping[str, Array], static: Collection[str] = ()) -> int:
+def fingerprint(
+    arrays: Mapping[str, Array], static: Collection[str] = (), numbers: Sequence[float] = ()
+) -> int:
     """Hash all values of a frame's arrays, except for those of its `static` records.
 
     The result is UNKNOWN if every array is uniform, as many different simulations begin so.
+    `numbers` are further inputs of the model, and do not change the bits `OF_ARRAYS`.
     """
     hashed = blake3()
     varies = False
@@ -34,7 +38,8 @@ def fingerprint(arrays: Mapping[str, Array], static: Collection[str] = ()) -> in
         if step > 1:
             hashed.update(google_crc32c.value(flat).to_bytes(4))
             varies = varies or bool((flat != flat[0]).any())
-    return int.from_bytes(hashed.digest(8), "little") if varies else UNKNOWN
+    of_numbers = google_crc32c.value(np.array(numbers, np.float32).tobytes()) << 32
+    return int.from_bytes(hashed.digest(8), "little") ^ of_numbers if varies else UNKNOWN
 
 
 class TrainedFrames:

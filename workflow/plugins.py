@@ -455,6 +455,16 @@ class Call:
         return keywords
 
 
+def package_names(trust: Any) -> tuple[str, ...]:
+    """Return the packages in an argument `trust`."""
+    if trust is True:
+        raise ConfigError(
+            'trust takes the names of packages, as in trust="mine" for mine.py, or '
+            'trust="__main__" for the classes of a notebook.'
+        )
+    return (trust,) if isinstance(trust, str) else tuple(trust or ())
+
+
 def parameters_of(target: Any) -> Mapping[str, inspect.Parameter] | None:
     """Return the parameters of a callable, or None if it has no signature."""
     try:

@@ -16,7 +16,7 @@ import pickle
 import pickletools
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
@@ -176,6 +176,16 @@ def load(use: str, where: str) -> Any:
             _loaded[use] = value
     _named(value, use)
     return value
+
+
+def module_sizes(uses: Iterable[str]) -> dict[str, int]:
+    """Return the number of parameters of each saved module among these names."""
+    sizes = {}
+    for use in filter(is_saved, uses):
+        if is_module(module := load(use, use)):
+            with suppress(ValueError):  # it has lazy layers
+                sizes[use] = sum(parameter.numel() for parameter in module.parameters())
+    return sizes
 
 
 def name_of(cls: object) -> str | None:

@@ -41,12 +41,14 @@ class Scoring:
         window_units: Those of the samples' own window, if it is one of several.
         window_loss: The learner sets this to the total loss in `window_units`, or else in `units`.
             It stays None if the model cannot convert its loss.
+        as_trained: If it is a dict, the learner adds the loss terms in the units of training.
     """
 
     batch_size: int = EVALUATION_SAMPLES
     units: Units = field(default_factory=dict)
     window_units: Units | None = None
     window_loss: float | None = None
+    as_trained: dict[str, float] | None = None
 
 
 class ValidationArrays(dict[str, Array]):

@@ -229,6 +229,11 @@ class NamesParameters(Transform, Protocol):
         """Return the same stage for the parameters that a model was trained with."""
 
 
+def parameter_names(chain: Sequence[Transform]) -> list[Sequence[str] | None]:
+    """Return those that each such stage takes, or None if it takes all."""
+    return [getattr(stage, "names", None) for stage in chain if supports(stage, NamesParameters)]
+
+
 # ---------------------------------------------------------------- normalisers and models
 
 

@@ -432,6 +432,7 @@ class Sample(_ReadOnlyArrays):
         member: The frame's ensemble member, if any.
         masked: Whether NaN marks invalid cells of a field, rather than a bad sample.
         fingerprint: That of the frame.
+        parameters: Those of the frame.
     """
 
     stream: str
@@ -442,6 +443,7 @@ class Sample(_ReadOnlyArrays):
     member: Member | None = None
     masked: bool = False
     fingerprint: int = field(default=0, repr=False, compare=False)
+    parameters: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
 
     @property
     def key(self) -> Key:

@@ -55,6 +55,7 @@ class Exporter:
         replayed: The arrays of each calibration sample.
         held_out: The arrays of each validation sample.
         options: A `workflow.evaluation.export.ExportOptions` with its format set.
+        loss: Returns the validation loss of a version of the model, as its run computes it.
 
     Attributes:
         initial: The encoded weights before calibration.
@@ -74,7 +75,9 @@ class Exporter:
         replayed: Sequence[Batch],
         held_out: Sequence[Batch],
         options: Any,
+        loss: Callable[[files.Surrogate], float] | None = None,
     ) -> None:
+        self._loss = loss
         self._options, self._original = options, (arrays, about)
         self._arrays, self._about = dict(arrays), dict(about)
         dtypes = {name: files.array_dtype(arrays, about, name) for name in about["arrays"]}
@@ -250,7 +253,7 @@ class Exporter:
         if self._graphs and self.initial:
             check(self._graphs[-1], exported.run, exported.surrogate, samples, KERNEL_TOLERANCE)
         batches = _batches(samples)
-        return compare(versions, batches[0], batches if self._held_out else [])
+        return compare(versions, batches[0], batches if self._held_out else [], self._loss)
 
     def _note_costs(self, table: Mapping[str, Mapping[str, float]]) -> None:
         compressed = self._options.compresses

@@ -54,12 +54,15 @@ def run_torch(surrogate: Surrogate, methods: Sequence[str], batch: Batch) -> dic
 
 
 def compare(
-    versions: Mapping[str, Version], timed: Batch, held_out: Sequence[Batch]
+    versions: Mapping[str, Version],
+    timed: Batch,
+    held_out: Sequence[Batch],
+    loss: Callable[[Surrogate], float] | None = None,
 ) -> dict[str, dict[str, float]]:
     """Return {quantity: {version: value}}. The first version is the original.
 
     Errors are in normalised units: the mean squared error of predictions, and the sliced
-    Wasserstein distance of clouds.
+    Wasserstein distance of clouds. So is the loss, unless `loss` gives that of the run.
     """
     table: dict[str, dict[str, float]] = defaultdict(lambda: dict.fromkeys(versions, 0.0))
     table[SIZE] = {name: version.size_bytes for name, version in versions.items()}
@@ -71,8 +74,14 @@ def compare(
         results = {name: version.run(batch) for name, version in versions.items()}
         original = next(iter(results.values()))
         for name, version in versions.items():
-            for label, value in _errors(version.surrogate, batch, results[name], original).items():
+            surrogate = version.surrogate
+            errors = _errors(surrogate, batch, results[name], original)
+            if loss is None:
+                errors[LOSS] = surrogate.losses(_needed(surrogate, batch))["total"]
+            for label, value in errors.items():
                 table[label][name] += value * _batch_size(batch) / total
+    if held_out and loss is not None:
+        table[LOSS] = {name: loss(version.surrogate) for name, version in versions.items()}
     if DEVIATION in table:
         table[DEVIATION] = {name: square**0.5 for name, square in table[DEVIATION].items()}
     return dict(table)
@@ -105,7 +114,6 @@ def _errors(
         ((_, name), drawn), *_ = run_torch(surrogate, ["draw"], batch).items()
         pair = (torch.tensor(surrogate.normalised(name, a)).float() for a in (drawn, batch[name]))
         errors[f"{ERROR}, draws in torch (W1)"] = float(Sliced()(*pair).mean())
-    errors[LOSS] = surrogate.losses(_needed(surrogate, batch))["total"]
     return errors | ({DEVIATION: float(np.mean(squares))} if squares else {})
 
 

@@ -21,7 +21,7 @@ from learners.deploy.normalisation import Scaling
 from learners.inference.fill_values import tensor_without_fills
 from learners.inference.rollout import input_frames
 from learners.networks import infer
-from learners.surrogate import Surrogate
+from learners.surrogate import Named, Surrogate
 from workflow import ragged
 from workflow.errors import ConfigError, DataError
 from workflow.model_abilities import ModelAttributes
@@ -54,11 +54,14 @@ class PhysicalModule(nn.Module):
         self._history = input_frames(surrogate.about) if surrogate.masks else 0
         self.training = self.network.training
 
-    def forward(self, *inputs: Tensor) -> Any:
+    def forward(self, *inputs: Tensor, parameters: Named = None, time_s: Any = None) -> Any:
         """Map tensors (samples, ...) to the result, or to a tuple if there are several."""
         if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             results = self._results(inputs)
         else:
+            if parameters or time_s is not None or not torch.compiler.is_compiling():
+                arrays = self._surrogate.by_name(self.inputs, inputs, parameters, time_s)
+                inputs = tuple(torch.as_tensor(arrays[name]) for name in self.inputs)
             device = next(self.network.parameters()).device
             moved = [x.to(device).contiguous() for x in inputs]
             self._check(moved)
@@ -72,8 +75,6 @@ class PhysicalModule(nn.Module):
         return self.in_units(self.call_model(tensors), masks)
 
     def _check(self, inputs: Sequence[Tensor]) -> None:
-        if len(inputs) != len(self.inputs):
-            raise DataError(f"The model takes the arrays {self.inputs}, got {len(inputs)}.")
         for name, tensor in zip(self.inputs, inputs, strict=True):
             example = self._surrogate.examples.get(name)
             if example is not None and tensor.ndim != example.ndim:

@@ -26,6 +26,7 @@ from workflow.field_scores import (
     ensemble_scores,
 )
 from workflow.field_scores import vrmse as vrmse
+from workflow.member_scores import Origin, by_member, varied_parameters
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
 from workflow.windows.rollout import Rollout, masked_like
@@ -146,6 +147,8 @@ class FieldEvaluation:
         self._trajectories: dict[Hashable, _Trajectory] = {}
         self._errors: dict[int, list[Array]] = {}  # steps -> (columns, channels)
         self._example: tuple[Array, Array] | None = None
+        self._origin: Origin | None = None  # of that example
+        self._by_origin: list[tuple[Origin, Arrays]] = []
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def add(
@@ -156,6 +159,7 @@ class FieldEvaluation:
         *,
         scored: bool = True,
         cells: Cells = EQUAL_CELLS,
+        origin: Origin | None = None,
     ) -> None:
         """Score a sample. `position` counts model steps along its trajectory and may skip some.
 
@@ -169,6 +173,7 @@ class FieldEvaluation:
                 f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
             )
         self._example = truth, prediction[0]
+        self._origin = origin
         if not self._history:
             self._score(1, truth, cells, prediction)
             return
@@ -223,6 +228,9 @@ class FieldEvaluation:
         if self._ensemble_columns and start is not None:
             columns.append(field.crps(start[None]))
         self._errors.setdefault(steps, []).append(np.stack(columns))
+        if self._origin is not None:
+            names = self._columns if steps == 1 else ["rollout"]
+            self._by_origin.append((self._origin, dict(zip(names, columns, strict=False))))
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
         """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
@@ -240,6 +248,7 @@ class FieldEvaluation:
             "rollout": means(np.stack(later)) if later else None,
             "channels": {name: means(first[..., i : i + 1]) for i, name in enumerate(channels)},
             "steps": {n: means(np.stack(self._errors[n])) for n in sorted(self._errors)},
+            "members": by_member(self._by_origin),
         }
 
     def text(self, results: Mapping[str, Any]) -> str:
@@ -297,7 +306,32 @@ class FieldEvaluation:
                 plane, origin="lower", cmap="RdBu_r", vmin=low, vmax=low + 2 * limit
             )
             figure.colorbar(image)
+        if self._origin is not None:
+            figure.suptitle(str(self._origin), parse_math=False, wrap=True)
         figure.savefig(folder / "vrmse.png")
+        _draw_members(folder / "parameters.png", results["members"])
+
+
+def _draw_members(file: Path, members: Sequence[Mapping[str, Any]]) -> None:
+    """Draw each member's errors against each parameter that varies, if any does."""
+    from matplotlib.figure import Figure
+
+    if not (names := varied_parameters(member["parameters"] for member in members)):
+        return
+    columns = min(len(names), 4)
+    rows = math.ceil(len(names) / columns)
+    figure = Figure(figsize=(4.5 * columns, 3.5 * rows), layout="constrained")
+    for place, name in enumerate(names, 1):
+        axes = figure.add_subplot(rows, columns, place)
+        x = np.array([member["parameters"].get(name, math.nan) for member in members])
+        for column in dict.fromkeys(column for member in members for column in member["errors"]):
+            axes.plot(x, [m["errors"].get(column, math.nan) for m in members], "o", label=column)
+        axes.set_xlabel(name, parse_math=False)
+        axes.set(ylabel="VRMSE", yscale="log")
+        if 0 < 100 * x.min() < x.max():
+            axes.set_xscale("log")
+    figure.legend(handles=axes.lines, loc="outside upper center", ncols=3)
+    figure.savefig(file)
 
 
 def _between(first: Arrays, second: Arrays, weight: float) -> Arrays:

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
 from learners.components.field_memory import RecurrentMemory
 from learners.inference.fill_values import without_fills
+from learners.inference.parameters import ParameterInputs
 from workflow.contract.description import DataContract, Interval
 from workflow.errors import DataError
 from workflow.types import Array
 from workflow.windows.rollout import Rollout
 from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET
 
-log = logging.getLogger(__name__)
-
-NEXT_STEP, PARAMETERS = "transforms.fields:NextStep", "transforms.fields:Parameters"
+NEXT_STEP = "transforms.fields:NextStep"
 
 
 def input_frames(about: Mapping[str, Any]) -> int:
@@ -37,17 +35,21 @@ def roll_out(
     time_s: Any,
     mesh: Mapping[str, Array] | None = None,
     channels: int | None = None,
+    axes: int = 3,
     memory: RecurrentMemory | None = None,
 ) -> Array:
-    """Return the next `steps` frames; see `Surrogate.rollout`. The input must have `channels`."""
+    """Return the next `steps` frames; see `Surrogate.rollout`. `channels`, `axes`: of an input."""
     history = input_frames(about)
     window = next((spec for spec in about.get("transforms", ()) if spec["use"] == NEXT_STEP), None)
     if not history or window is None:
         raise DataError("rollout needs a model whose input is its own earlier output: NextStep.")
-    if steps < 1 or state.ndim < 3 or state.shape[1] % history:
+    lacks_axis = state.ndim < axes
+    if steps < 1 or lacks_axis or state.shape[1] % history:
         raise DataError(
             "rollout needs at least one step and a state (samples, "
             f"{history} x channels, *grid), got {steps} steps and shape {state.shape}."
+            + " Add the missing axes, as in state[None]."
+            * lacks_axis
         )
     if (given is None) == bool(window["given"]):
         raise DataError(f"rollout: `given` must hold the fields {window['given']}, and no others.")
@@ -55,7 +57,9 @@ def roll_out(
     grid = state.shape[2:]
     fields = [] if given is None else [_given_fields(given, shape, grid)]
     contract = DataContract.from_stored(about)
-    stages = _parameter_stages(about, contract, window, parameters, time_s, shape)
+    inputs = ParameterInputs(about)
+    values = {n: _by_step(n, np.asarray(v, np.float64), shape) for n, v in parameters.items()}
+    times_s = _times(time_s, contract.step, window, shape) if inputs.takes_time else np.zeros(shape)
     if memory:
         _check_state(state, history, len(memory.means))
         state = without_fills(state, contract.fill_values, about)
@@ -63,14 +67,9 @@ def roll_out(
     rollout = Rollout(state, history, memory)
     outputs = []
     for step in range(steps):
-        appended = [field[:, step] for field in fields]
-        arrays = dict(graph)
-        for spec, values in stages:
-            if spec["append_to"] is None:
-                arrays[spec["name"]] = values[:, step]
-            else:
-                appended.append(np.multiply.outer(values[:, step], np.ones(grid)))
-        arrays[INPUT] = rollout.next_input(*appended)
+        arrays = {INPUT: rollout.next_input(*(field[:, step] for field in fields)), **graph}
+        now = {name: column[:, step] for name, column in values.items()}
+        arrays = inputs.complete(arrays, now, times_s[:, step])
         if channels not in (None, arrays[INPUT].shape[1]):
             raise DataError(
                 f"rollout: the model takes {channels} channels, but gets {arrays[INPUT].shape[1]}, "
@@ -119,42 +118,6 @@ def _given_fields(given: Array, shape: tuple[int, int], grid: tuple[int, ...]) -
     return _by_step("given", given, (*shape, channels, *grid))
 
 
-def _parameter_stages(
-    about: Mapping[str, Any],
-    contract: DataContract,
-    window: Mapping[str, Any],
-    parameters: Mapping[str, Any],
-    time_s: Any,
-    shape: tuple[int, int],
-) -> list[tuple[Mapping[str, Any], Array]]:
-    """Return the spec of each `Parameters` transform, and its values (samples, steps, columns)."""
-    stages = []
-    unused = set(parameters)
-    for spec in about["transforms"]:
-        if spec["use"] != PARAMETERS:
-            continue
-        names = spec["names"]
-        if names is None:
-            names = contract.parameters if contract.components else sorted(parameters)
-        columns = _parameters(names, parameters, shape)
-        if spec["time"]:
-            columns.append(_times(time_s, contract.step, window, shape))
-        stages.append((spec, np.stack(columns, axis=-1)))
-        unused -= set(names)
-    if unused:
-        log.warning("rollout: the model does not take the parameters %s.", sorted(unused))
-    return stages
-
-
-def _parameters(
-    names: Sequence[str], given: Mapping[str, Any], shape: tuple[int, int]
-) -> list[Array]:
-    """Return the values of each parameter, (samples, steps)."""
-    if missing := [name for name in names if name not in given]:
-        raise DataError(f"rollout needs the parameters {missing}.")
-    return [_by_step(name, np.asarray(given[name], np.float64), shape) for name in names]
-
-
 def _times(
     time_s: Any, step: Interval | None, window: Mapping[str, Any], shape: tuple[int, int]
 ) -> Array:
@@ -179,6 +142,6 @@ def _by_step(name: str, values: Array, shape: tuple[int, ...]) -> Array:
         return np.broadcast_to(values[:, None] if values.ndim == len(shape) - 1 else values, shape)
     except ValueError:
         raise DataError(
-            f"rollout: '{name}' must have shape {shape}, with or without the axis of steps, got "
-            f"{values.shape}."
+            f"rollout: '{name}' must have shape {(shape[0], *shape[2:])}, with one entry for each "
+            f"sample, or {shape}, with one for each sample and step; got {values.shape}."
         ) from None

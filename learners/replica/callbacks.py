@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from learners.networks import for_inference
 from learners.replica.evaluation import batches_of
-from learners.surrogate import EXAMPLES, Surrogate, build_header
+from learners.surrogate import EXAMPLES, Named, Surrogate, build_header
 from workflow import ragged
 from workflow.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
 from workflow.context_arrays import is_context, with_parameters
@@ -71,7 +71,10 @@ class _BatchedSurrogate(Surrogate):
             return {name: torch.cat([result[name] for result in results]) for name in results[0]}
         return torch.cat(results)
 
-    def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
+    def losses(
+        self, arrays: Mapping[str, Array], *, parameters: Named = None, time_s: Any = None
+    ) -> dict[str, float]:
+        arrays = self._complete(arrays, parameters, time_s)
         if ragged.collates(self.model):
             return super().losses(arrays)
         sums: dict[str, float] = {}

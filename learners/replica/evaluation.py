@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -34,20 +35,26 @@ def batches_of(arrays: Arrays) -> Iterator[Arrays]:
 def mean_losses(
     model: Any, network: nn.Module, arrays: Arrays, to_tensors: Callable[[Arrays], Any]
 ) -> dict[str, float]:
-    """Return the loss terms averaged over the samples, and set their scoring's `window_loss`."""
+    """Return the loss terms averaged over the samples, and fill in their scoring."""
     scoring = scoring_of(arrays)
     sums: dict[str, float] = {}
     window_sums = []
+    trained_sums = defaultdict[str, float](float)
     samples = 0
     for batch in batches_of(arrays):
         tensors = to_tensors(batch)
         count = ragged.count_samples(batch)
-        with scoring_with(scoring) as window_losses:
+        with scoring_with(scoring) as calls:
             terms = infer(partial(loss_terms, model, network, tensors))
         for name, value in terms.items():
             sums[name] = sums.get(name, 0.0) + count * value.item()
-        window_sums += [count * loss.item() / len(window_losses) for loss in window_losses]
+        for window_loss, trained in calls:  # one for each unrolled step
+            window_sums.append(count * window_loss.item() / len(calls))
+            for name, value in trained.items():
+                trained_sums[name] += count * value.item() / len(calls)
         samples += count
     if window_sums:
         scoring.window_loss = sum(window_sums) / samples
+    if trained_sums:
+        scoring.as_trained = {name: value / samples for name, value in trained_sums.items()}
     return {name: value / samples for name, value in sums.items()}

@@ -14,8 +14,8 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -335,10 +335,8 @@ def _run(options: argparse.Namespace) -> int:
 def _launch(options: argparse.Namespace) -> dict[str, Any]:
     from workflow.cli import console
     from workflow.cli.final_block import print_summary
-    from workflow.cli.stop_notice import announcing_stop
     from workflow.driver.checkpoints import resume
     from workflow.driver.launch import continue_run, launch
-    from workflow.state.liveness import read_summary
 
     config, overrides, saved = options.config, list(options.overrides), None
     if options.continued and (options.out is None or options.resume is not None):
@@ -357,21 +355,9 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
         raise ConfigError("No config was given. Pass a YAML file or --resume RUNFOLDER.")
     if options.address:
         overrides.append(f"cluster.address={json.dumps(options.address)}")
-
-    @contextmanager
-    def observer(folder: Path) -> Iterator[Callable[[], None]]:
-        if saved is not None:
-            print(f"resuming from {saved.path.name} of {saved.home}", flush=True)
-        view = console.RunDisplay(folder, plain=options.plain, inline=options.inline)
-        watch.start_page(folder, options)
-        try:
-            with view, announcing_stop():
-                yield view.turn
-        except KeyboardInterrupt:
-            if aborted := read_summary(folder):
-                print_summary(aborted, folder)
-            raise
-
+    observer = partial(
+        console.showing, plain=options.plain, inline=options.inline, page=options.page, saved=saved
+    )
     how = {"out": options.out, "inline": options.inline, "observer": observer}
     if options.continued:
         folder, summary = continue_run(config, *overrides, announce=print, **how)
@@ -447,14 +433,9 @@ def _join(options: argparse.Namespace) -> int:
 
 
 def _check(options: argparse.Namespace) -> int:
-    from workflow.cli.estimate import print_estimate
-    from workflow.driver.checks.dry_run import Sizes, dry_run
-    from workflow.driver.launch import load_plan
+    from workflow.cli.estimate import check_config
 
-    built, sizes = load_plan(options.config, *options.overrides), Sizes()
-    outcome = dry_run(built, sizes)
-    print_estimate(built.config, built, sizes)
-    print(sanitise_text(outcome))
+    check_config(options.config, *options.overrides)
     return DONE
 
 

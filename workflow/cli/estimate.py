@@ -1,4 +1,4 @@
-"""The output of `billow check`."""
+"""`billow check`."""
 
 from __future__ import annotations
 
@@ -11,14 +11,34 @@ from rich.markup import escape
 
 from workflow import streams
 from workflow.config.loader import Config
-from workflow.driver.checks.dry_run import Sizes
+from workflow.driver.checks.dry_run import Sizes, dry_run
 from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
+from workflow.driver.checks.study import check_study, describe_study
+from workflow.driver.launch import ConfigLike, load_plan
 from workflow.driver.planning.plan import Plan
+from workflow.driver.planning.run_length import RunLength, estimate_length
+from workflow.driver.planning.source_schema import SourceSchema
+from workflow.errors import sanitise_text
 from workflow.ingest import chain as chains
 from workflow.runtime.memory import MIB
 
 if TYPE_CHECKING:
     from workflow.streams.readers.probe import RecordingInfo
+
+COUNT_S = 3.0  # for which simulations are run to count their outputs
+
+
+def check_config(config: ConfigLike, *overrides: str) -> RunLength:
+    """Print the memory, the plan and the outcome of a dry run, or raise ConfigError."""
+    plan, sizes = load_plan(config, *overrides), Sizes()
+    outcome = dry_run(plan, sizes)
+    print_estimate(plan.config, plan, sizes)
+    length = plan.length
+    if length.samples is None and plan.config.source.contact is None:
+        length = estimate_length(plan.config, plan.chain, SourceSchema(), within_s=COUNT_S)
+    print(sanitise_text("\n".join([*describe_study(plan, length), outcome])), flush=True)
+    check_study(plan, length)
+    return length
 
 
 def _recording_of(config: Config) -> RecordingInfo | None:
@@ -54,7 +74,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
     peak = sizes and estimate_peak(plan, sizes, iterations=length)
     if peak and config.cluster.address is None:
         peak.check()
-    console = Console()
+    console = Console(force_jupyter=False)
     lines = [
         f"config '{config.name}' is valid; nothing was started.",
         f"source '{config.source.name}': "

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import sanitise_text
+from workflow.utils.commands import spelled
 
 WHAT = "export the trained model as one file"
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
@@ -60,17 +61,25 @@ def add_options(command: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Export, print the comparison and return exit code 0. Errors propagate to `main`."""
-    from workflow.evaluation.export import ExportOptions, export
+    from workflow.evaluation.export import ExportOptions
 
     given = {f.name: getattr(options, f.name) for f in dataclasses.fields(ExportOptions)}
-    report = export(options.place, options.out, ExportOptions(**given))
+    export_and_print(options.place, options.out, given)
+    return 0
+
+
+def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None:
+    """Export with the fields of `ExportOptions`, and print the comparison."""
+    from workflow.evaluation.export import ExportOptions, export
+
+    report = export(place, out, ExportOptions(**options))
     about = report.about
     kind = "ONNX" if about.get("onnx") else "safetensors"
     usage = f"{kind}, for billow.load_model"
     if "torchscript" in about:
         usage = "TorchScript, for torch.jit.load and libtorch"
     print(
-        f"{options.out}: {about['model']['use']}, {about['parameters']:,} parameters, "
+        f"{out}: {about['model']['use']}, {about['parameters']:,} parameters, "
         f"after {about['step']} training steps; {usage}"
     )
     if graph := about.get("onnx") or about.get("torchscript"):
@@ -82,11 +91,15 @@ def run(options: argparse.Namespace) -> int:
     for line in describe_arrays(about):
         print(sanitise_text(line))
     if report.table:
-        # The table's keys are released, so they keep the older word.
-        table = {key.replace("held-out", "validation"): row for key, row in report.table.items()}
-        notes = [note.replace("held-out", "validation") for note in report.notes]
-        print(format_table(table), *notes, sep="\n")
-    return 0
+        table = {_reworded(key): row for key, row in report.table.items()}
+        print(format_table(table), *map(spelled, map(_reworded, report.notes)), sep="\n")
+
+
+def _reworded(text: str) -> str:
+    """The table's keys are released, so they keep older words."""
+    text = text.replace("normalised held-out loss", "held-out loss")
+    text = text.replace("held-out error, ", "error in the network's units, ")
+    return text.replace("held-out", "validation")
 
 
 def describe_arrays(about: Mapping[str, Any]) -> Iterator[str]:

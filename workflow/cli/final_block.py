@@ -32,7 +32,7 @@ from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadat
 from workflow.state.journal import run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.streams.readers.copier import MISSING
-from workflow.utils.commands import billow_command, short_path
+from workflow.utils.commands import billow_command, short_path, spelled
 
 Summary = Mapping[str, Any]
 Rows = Iterator[tuple[str, str]]
@@ -50,7 +50,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
         line for line in warnings if LOSS_WARNING.match(line) and summary.get("restarts")
     ]
     rows = [
-        ("status", _status(summary) + unreached_limit(summary, folder)),
+        ("status", spelled(_status(summary)) + unreached_limit(summary, folder)),
         *_training(summary),
         *_validation(summary),
         *_data(summary, _frame_noun(folder)),
@@ -60,7 +60,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
         ("weights", _weights(summary, folder)),
         *next_commands(summary, folder),
     ]
-    console = Console(soft_wrap=True)  # a line break would spoil a command
+    console = Console(soft_wrap=True, force_jupyter=False)  # a line break would spoil a command
     width = max(len(label) for label, _ in rows) + 2
     styles = {"status": COLOURS[_state(summary)], "warnings": "yellow"}
     for label, text in rows:

@@ -147,10 +147,12 @@ def _check(options: argparse.Namespace) -> None:
     if options.no_check:
         return
     from workflow.driver.checks.dry_run import dry_run
+    from workflow.driver.checks.study import check_study
     from workflow.driver.launch import load_plan
 
     try:
         built = load_plan(options.config, *options.overrides)
+        check_study(built, built.length)
         if options.slurm:  # a Ray job starts at once, and reports its own errors
             dry_run(built)
     except ConfigError as e:

@@ -196,13 +196,17 @@ class EnsembleConfig(ConfigSection):
         return self.design == "adaptive" or isinstance(self.design, dict)
 
     @property
+    def axes(self) -> dict[str, ParameterRange | list[Any]]:
+        """The range or the values of each parameter."""
+        if isinstance(self.members, list):
+            return {name: [member[name] for member in self.members] for name in self.members[0]}
+        return self.parameters
+
+    @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         """The lowest and the highest value of each numeric parameter."""
-        axes = dict(self.parameters)
-        if isinstance(self.members, list):
-            axes = {name: [member[name] for member in self.members] for name in self.members[0]}
         ranges = {}
-        for name, axis in axes.items():
+        for name, axis in self.axes.items():
             values = axis if isinstance(axis, list) else [axis.min, axis.max]
             if not any(isinstance(value, str) for value in values):
                 ranges[name] = min(values), max(values)

@@ -20,6 +20,7 @@ from workflow.streams.files.series import ENDINGS, series_exists
 
 PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
+_NESTED = re.compile(r"^validation\.data(\.\d+)?\.(?=source\.)")  # a config within the config
 _SOURCE_KEY = re.compile(
     r"source\.(contact|producer\.path|secondary_streams\.([^.]+|.+\.contact))"
     r"|source\.ensemble\.files(\.\d+){1,2}"
@@ -42,10 +43,8 @@ class PathField:
     @property
     def is_source(self) -> bool:
         """Whether the path names a stream or recording that the run reads."""
-        return (
-            bool(_SOURCE_KEY.fullmatch(self.key))
-            or self.key == f"source.secondary_streams.{self.index}"
-        )
+        key = _NESTED.sub("", self.key)
+        return bool(_SOURCE_KEY.fullmatch(key)) or key == f"source.secondary_streams.{self.index}"
 
     def set(self, value: str) -> None:
         self.parent[self.index] = value
@@ -56,7 +55,7 @@ def path_fields(values: Any, section: str = "", *, in_plugin: bool = False) -> I
     in_plugin = in_plugin or (isinstance(values, dict) and "use" in values)
     for index, item in values.items() if isinstance(values, dict) else enumerate(values):
         field = PathField(join(section, index), values, index)
-        if field.key == "source.secondary_streams" and values.get("ensemble") is not None:
+        if field.key.endswith("source.secondary_streams") and values.get("ensemble") is not None:
             continue  # they are in each member's folder
         is_path = field.is_source or field.key == "diagnosis.model"
         is_path = is_path or bool(in_plugin and _PLUGIN_KEY.search(field.key))

@@ -6,7 +6,7 @@ Checks within one section are here; checks across sections are in `workflow.conf
 from __future__ import annotations
 
 import logging
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import (
     BeforeValidator,
@@ -91,7 +91,7 @@ class TransformsConfig(ConfigSection):
 
 
 def _as_list(given: object) -> object:
-    return [given] if isinstance(given, str) else given
+    return [given] if isinstance(given, str | dict) else given
 
 
 class ValidationConfig(ConfigSection):
@@ -103,10 +103,10 @@ class ValidationConfig(ConfigSection):
 
     KEY = "validation"
 
-    data: Annotated[list[Location], BeforeValidator(_as_list)] = Field(
+    data: Annotated[list[Location | dict[str, Any]], BeforeValidator(_as_list)] = Field(
         [],
         description="A [fixed validation set](scores.md#a-fixed-validation-set): files or "
-        "configs, as for `billow evaluate --on`. Nothing is then held out.",
+        "configs, as for `billow evaluate --on`, or a config itself. Nothing is then held out.",
     )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6,
@@ -290,7 +290,9 @@ class LearnersConfig(ConfigSection):
     model: PlugIn = Field(description="Model plug-in to train.")
     optimizer: PlugIn = Field(description="Optimizer plug-in, or a `torch.optim` class.")
     schedule: PlugIn | None = Field(
-        None, description="A `torch.optim.lr_scheduler` class, advanced once per training step."
+        None,
+        description="A `torch.optim.lr_scheduler` class, advanced once per training step. "
+        "A [length](pytorch.md#the-length-of-a-schedule) of `auto` is that of the run.",
     )
     ema: Annotated[float, Field(gt=0, lt=1)] | None = Field(
         None,

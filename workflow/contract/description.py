@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 from workflow.errors import CheckpointError
 from workflow.types import Dimension
 
-KEY, VERSION = "contract", 1
+KEY, VERSION = "contract", 2
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
+Ranges = Mapping[str, tuple[float, float]]
 
 
 class Quantity(NamedTuple):
@@ -59,6 +60,7 @@ class DataContract:
         step: Between the outputs that time windows are made from.
         stride: How many of those intervals the model advances.
         parameters: Names of the simulation's parameters.
+        ranges: Their lowest and highest values in the training data. Version 1 lacks them.
         varying: The parameters and given fields that change during a simulation.
         masked: Whether any cell was invalid.
         fill_values: The values that marked invalid cells, in SI units.
@@ -73,6 +75,7 @@ class DataContract:
     step: Interval | None = None
     stride: int = 0
     parameters: tuple[str, ...] = ()
+    ranges: Ranges = field(default_factory=dict, compare=False)
     varying: tuple[str, ...] = ()
     masked: bool = False
     fill_values: tuple[float, ...] = ()
@@ -142,7 +145,8 @@ class DataContract:
                 return _of_earlier_release(facts.get("period"), **facts.get("source") or {})
             if facts[KEY]["version"] > VERSION:
                 raise CheckpointError("The description of the model's data needs a newer Billow.")
-            values = {name: _frozen(facts[KEY][name]) for name in vars(cls())}
+            stored = {"ranges": {}, **facts[KEY]}
+            values = {name: _frozen(stored[name]) for name in vars(cls())}
             return replace(
                 cls(**values),
                 arrays={

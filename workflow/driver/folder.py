@@ -28,13 +28,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from workflow import saved_objects
 from workflow.config.loader import dump_config
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import encode
-from workflow.state.plugin_code import copy_code
-from workflow.utils.commands import billow_command
+from workflow.state.plugin_code import copy_code, references
+from workflow.utils.commands import FROM_PYTHON, billow_command
 from workflow.utils.files import dated_path
 
 PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
@@ -60,8 +61,9 @@ def make_run_folder(out: Path | None, name: str) -> Path:
 def _how_to_continue(folder: Path) -> str:
     if list_checkpoints(folder):
         command = billow_command("run", "--resume", folder)
-        return f" To go on with the run in it, add --continue, or use: {command}"
-    if (folder / "manifest.json").exists():
+        flag = "" if FROM_PYTHON.get() else "add --continue, or "
+        return f" To go on with the run in it, {flag}use: {command}"
+    if (folder / "manifest.json").exists() and not FROM_PYTHON.get():
         return " Its run has no checkpoint to --resume from; add --continue to start it again."
     return ""
 
@@ -96,6 +98,7 @@ def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) 
         "seed": plan.config.seed,
         "inline": inline,
         "plug_ins": {name: repr(plug_in) for name, plug_in in plug_ins.items()},
+        "modules": saved_objects.module_sizes(references(plan.config.learners.model)),
         "versions": {name: _version(name) for name in PACKAGES},
         "python": sys.version.split()[0],
         "host": {

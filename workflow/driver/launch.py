@@ -27,71 +27,20 @@ from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
 from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
-from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.runtime.ray_private import fork_server
 from workflow.saved_objects import forget_changeable
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
+from workflow.streams.openpmd.step import take_warnings
 
 log = logging.getLogger(__name__)
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
-# Entered with the run folder while the run executes; yields a function that the run loop calls.
-Observer = Callable[[Path], AbstractContextManager[Callable[[], None]]]
-
-
-def run(
-    config: ConfigLike, *overrides: str, out: PathLike | None = None, inline: bool = False
-) -> RunData:
-    """Train on a simulation until its stream ends or a limit is reached.
-
-    In the main thread, SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 stop the run with a checkpoint, and
-    the result's `state` is "stopped".
-
-    Args:
-        config: Path of a YAML file, a dict with the same keys, or the result of `load_config`.
-        *overrides: Settings such as "learners.count=4".
-        out: A new or empty run folder. The default is runs/<name>-<time>.
-        inline: Run every actor in the calling thread, without Ray.
-
-    Returns:
-        The finished run, as `load_run` reads it.
-
-    Raises:
-        ConfigError: The config is invalid. Nothing was started.
-        RunFailed: The run started and failed.
-    """
-    return _result(*launch(config, *overrides, out=out, inline=inline))
-
-
-@holding_warnings()
-def resume(
-    folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
-) -> RunData:
-    """Continue a stopped or killed run from its newest checkpoint.
-
-    A run that has ended is returned as it is, unless the overrides give it more to do.
-
-    Args:
-        folder: A run folder, or one of its checkpoints.
-        *overrides: Changes to the run's config, such as "limits.max_steps=2000".
-        out: Continue in this new folder and leave the original unchanged.
-        inline: Run every actor in the calling thread, without Ray.
-
-    Returns:
-        The finished run, as `load_run` reads it.
-
-    Raises:
-        CheckpointError: There is no usable checkpoint.
-        ConfigError: The run is still alive, or an override conflicts with the checkpoint.
-        RunFailed: The run started and failed.
-    """
-    saved = find(Path(folder).expanduser().resolve())
-    config = saved.home / "config.yaml"
-    return _result(*launch(config, *overrides, out=out, inline=inline, saved=saved))
+# Entered with the folder while the run executes; yields a function that the run loop calls.
+Observer = Callable[[Path, Plan], AbstractContextManager[Callable[[], None]]]
 
 
 def load_plan(config: ConfigLike, *overrides: str) -> Plan:
@@ -106,6 +55,7 @@ def _planned(
     """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
     with ExitStack() as stack:
         stack.callback(forget_changeable)
+        take_warnings()  # those of streams that this process has read before
         loaded = load_config(config, *overrides)
         if not inline:
             stack.enter_context(fork_server.for_learners(loaded))
@@ -137,7 +87,7 @@ def launch(
     out: PathLike | None,
     inline: bool,
     saved: LoadedCheckpoint | None = None,
-    observer: Observer = lambda folder: nullcontext(lambda: None),
+    observer: Observer = lambda folder, plan: nullcontext(lambda: None),
     announce: Callable[[str], None] = log.warning,
 ) -> tuple[Path, dict[str, Any]]:
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
@@ -171,7 +121,7 @@ def continue_run(
     *overrides: str,
     out: PathLike,
     inline: bool,
-    observer: Observer = lambda folder: nullcontext(lambda: None),
+    observer: Observer = lambda folder, plan: nullcontext(lambda: None),
     announce: Callable[[str], None] = lambda text: None,
 ) -> tuple[Path, dict[str, Any]]:
     """Start the run in `out`, resume it, or leave it if it has finished; see `launch`."""
@@ -214,7 +164,7 @@ def _execute(
 
     with journaling_warnings(folder):
         try:
-            with observer(folder) as refresh:
+            with observer(folder, built) as refresh:
                 started = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved)
                 summary = started.go()
         finally:
@@ -232,9 +182,3 @@ def _complete_loggers(built: Plan, folder: Path, saved: LoadedCheckpoint | None 
     ended = continuation.ended_summary(built, saved) if saved else None
     if summary := ended or continuation.finished_summary(folder, built.config):
         Loggers(built.config, folder, unfinished=True).close(summary)
-
-
-def _result(folder: Path, summary: Mapping[str, Any]) -> RunData:
-    if summary["status"] == "failed":
-        raise RunFailed(f"{summary['reason']} (run folder: {folder})", folder)
-    return load_run(folder)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,11 @@ from workflow.driver.checkpoints import catch_up, resume
 from workflow.driver.checkpoints.checkpointer import (
     Checkpointer,
     checkpoint_metadata,
-    describe_data,
 )
 from workflow.driver.checkpoints.divergence import CheckpointValidation, find_divergence
 from workflow.driver.checkpoints.ending import Ending, attempt
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
+from workflow.driver.checks.study import check_study
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.telemetry import Telemetry, start_telemetry
@@ -40,6 +41,7 @@ from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
+from workflow.utils.commands import spelled
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +84,11 @@ class Run(BaseRun):
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self._telemetry: Telemetry | None = None
         self.refused = False
+        self._schedule = check_study(self.plan, self.plan.length)
         if inline and self.config.faults:
-            log.warning("faults: an inline run has no processes to signal. Run without --inline.")
+            log.warning(
+                spelled("faults: an inline run has no processes to signal. Run without --inline.")
+            )
 
     def advanced(self) -> bool:
         """Return whether a resumed run has trained beyond its checkpoint."""
@@ -123,6 +128,8 @@ class Run(BaseRun):
         self.training = build_trainer(driver, self.plan, actors, self.feed, self._past)
         self.learners = self.training.learners
         self.training.before_queued_block = self._validate
+        if self.config.learners.schedule:
+            self.training.on_rate = self._schedule.add
         self.callbacks = CallbackScheduler(
             driver,
             self.config,
@@ -130,9 +137,14 @@ class Run(BaseRun):
             learners=self.learners,
             windows=self.validator.windows,
             normaliser=self.plan.normaliser,
-            describe=lambda: checkpoint_metadata(self.plan, "") | describe_data(self.ingest),
+            describe=self._describe_model,
             first_step=self._first_step or 0,
         )
+
+    def _describe_model(self) -> dict[str, Any]:
+        """Leave out the ranges, as validation samples may lie where training has yet to go."""
+        contract = replace(self.ingest.in_flight.contract(), ranges={})
+        return checkpoint_metadata(self.plan, "") | contract.to_stored()
 
     def _train(self) -> None:
         self._telemetry = start_telemetry(self)
@@ -171,6 +183,7 @@ class Run(BaseRun):
             self._loop()
             if self.learners.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
+            self._schedule.compare(self.training.steps, is_all=self.status == "ended")
             ending.save_weights()
             self._conclude(checkpointer, leave)
         except (Exception, SystemExit) as e:

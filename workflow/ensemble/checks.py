@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import Config
+from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import Design
 from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
 from workflow.ensemble.steering import build_proposer
@@ -38,7 +40,7 @@ def first_member(config: Config) -> MemberProducer | None:
             MemberProducer.of(template, member)
         except ConfigError as e:
             raise ConfigError(f"source.ensemble: member {index}, {member.parameters}: {e}") from e
-    return MemberProducer.of(template, design.member(0))
+    return replace(MemberProducer.of(template, design.member(0)), arguments=Arguments.of(config))
 
 
 def _check_files(members: Sequence[Sequence[str]]) -> None:

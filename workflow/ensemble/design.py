@@ -65,14 +65,23 @@ class Design:
         else:
             point = self._points[index].tolist()
             parameters = self.space.parameters(point)
-        chosen = holds_out_member(index, every=self._every, seed=self._seed, count=self.size)
         return MemberSpec(
             index=index,
             parameters=parameters,
             seed=1 + (int(self.rng(SEEDS).integers(2**31)) + index) % (2**31 - 1),
-            held_out=self._holds_out and chosen,
+            held_out=self._is_held_out(index),
             point=point,
         )
+
+    def count_held_out(self) -> int:
+        """Return how many members are for validation: one of each whole group, and perhaps one."""
+        groups, rest = divmod(self.size, self._every)
+        in_rest = sum(map(self._is_held_out, range(self.size - rest, self.size)))
+        return groups * self._holds_out + in_rest
+
+    def _is_held_out(self, index: int) -> bool:
+        chosen = holds_out_member(index, every=self._every, seed=self._seed, count=self.size)
+        return self._holds_out and chosen
 
     @cached_property
     def _points(self) -> Array:

@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow import plugins
+from workflow.config.loader import Config
+from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import MemberSpec
 from workflow.errors import ConfigError
 from workflow.protocols import Producer
@@ -51,10 +53,11 @@ def producer_spec(template: Mapping[str, Any], member: MemberSpec) -> dict[str, 
 
 @dataclass(frozen=True)
 class MemberProducer:
-    """One member as an ordinary `Producer`, whose frames carry its parameters."""
+    """One simulation as an ordinary `Producer`, whose frames carry its parameters."""
 
     producer: Producer
     parameters: Mapping[str, float]
+    arguments: Arguments | None = None
 
     @classmethod
     def of(cls, template: Mapping[str, Any], member: MemberSpec) -> MemberProducer:
@@ -72,10 +75,19 @@ class MemberProducer:
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Generator[tuple[Frame, ...]]:
         outputs: Iterator[Sequence[Frame]] = self.producer.iterations(seed, hosting=hosting)
+        complete = copy.deepcopy(self.arguments).added_to if self.arguments else dict[str, float]
         try:
             for frames in outputs:
                 yield tuple(
-                    replace(f, parameters={**f.parameters, **self.parameters}) for f in frames
+                    replace(f, parameters={**complete(f.parameters), **self.parameters})
+                    for f in frames
                 )
         finally:
             close_iterations(outputs)
+
+
+def single_producer(config: Config) -> Producer:
+    """Build the producer of a config without an ensemble, or raise ConfigError."""
+    producer = build_producer(config.source.producer or {})
+    arguments = Arguments.of(config)
+    return MemberProducer(producer, {}, arguments) if arguments.values else producer

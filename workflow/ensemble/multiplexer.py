@@ -25,6 +25,7 @@ import numpy as np
 
 from workflow.config.loader import Config
 from workflow.config.member_hosting import actors_compute
+from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import OpenFeed, Output
@@ -89,6 +90,7 @@ class Multiplexer:
         assert config.source.ensemble is not None
         self._source = config.source
         self._ensemble = config.source.ensemble
+        self._arguments = Arguments.of(config)
         self._folder = folder.absolute()
         self.in_feeds = actors_compute(config.source, inline=inline)
         self._open_feed: OpenFeed = lambda index, make: make()
@@ -282,7 +284,7 @@ class Multiplexer:
             position=step,
             digest=output.digest,
         )
-        parameters = {**spec.numbers, **output.parameters}
+        parameters = self._arguments.added_to({**spec.numbers, **output.parameters})
         return Published(
             output=output, number=number, position=position, member=label, parameters=parameters
         )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from workflow import plugins, ragged
 from workflow.errors import ConfigError
@@ -21,7 +22,7 @@ from workflow.evaluation.trained import TrainedRun, find_trained_run, load_expor
 from workflow.evaluation.validation_loss import validation_losses
 from workflow.ingest.offline import each_frame
 from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.unseen_data import find_simulations, read_simulations
+from workflow.ingest.unseen_data import Data, as_paths, find_simulations, read_simulations
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
@@ -36,7 +37,7 @@ TRAINING = "training"  # and of --trained-on
 
 
 def make_samples(
-    paths: Sequence[Path],
+    paths: Sequence[Data],
     trained: TrainedRun,
     screen: Progress,
     *,
@@ -65,7 +66,7 @@ def make_samples(
         frames = _also_to(each_frame(series.iterations), others, found[1:])
         for sample in pipeline.samples(frames, series.report.records):
             found[0].append(sample)
-            screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} samples")
+            screen.turn(lambda: f"reading {as_paths(paths)[0]}: {len(found[0])} samples")
     return found
 
 
@@ -85,17 +86,17 @@ def _also_to(
 
 def evaluate(
     source: Path,
-    data: Sequence[Path],
+    data: Sequence[Data],
     *,
-    trained_on: Sequence[Path],
+    trained_on: Sequence[Data],
     out: Path | None,
     draws: int,
     plot: bool,
     plain: bool,
     rollout: int | None = None,
     trust: Sequence[str] = (),
-) -> None:
-    """Evaluate a model, then print and save the result tables.
+) -> dict[str, Any]:
+    """Evaluate a model, then print, save and return the results with their "folder".
 
     Args:
         source: A run folder, one of its checkpoints, or an exported file.
@@ -140,12 +141,12 @@ def evaluate(
             f"{type(model).__name__} is not a field surrogate (it does not predict an array "
             "'target'), so it takes no --rollout."
         )
-    on = ", ".join(map(str, data)) or "its validation samples"
+    on = ", ".join(map(str, as_paths(data))) or "its validation samples"
     screen.print(f"{trained.checkpoint}: training step {surrogate.about.get('step')}, on {on}")
     if not data and (losses := validation_losses(trained, surrogate)) is not None:
         screen.print(f"validation loss {losses.mean()['total']:.4g} on {losses.count} samples")
     if fields:
-        evaluate_fields(
+        return {"folder": folder} | evaluate_fields(
             trained,
             surrogate,
             read_simulations(data, chain, config, TEST, contract=trained.contract())
@@ -157,7 +158,6 @@ def evaluate(
             plot=plot,
             screen=screen,
         )
-        return
     if "onnx" in surrogate.about:
         screen.print("Point-cloud models are scored in PyTorch, with the weights of the ONNX file.")
     if data and not (trained_on or is_export) and sorted((run / "recording").glob("*.zarr")):
@@ -197,6 +197,7 @@ def evaluate(
     folder.mkdir(parents=True)
     evaluation.write(folder)
     if plot:
-        first = find_simulations(data, chain, config.source.layout)[0] if data else []
+        first = find_simulations(as_paths(data), chain, config.source.layout)[0] if data else []
         evaluation.draw(folder, config.name, spectrum_axes(chain, first, run, config))
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
+    return {"folder": folder, "boxes": evaluation.rows, "inversion": evaluation.inversion()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -24,6 +25,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.pipeline import Pipeline
 from workflow.ingest.trained_chain import for_trained_model, may_augment
 from workflow.ingest.unseen_data import Simulation
+from workflow.member_scores import Origin
 from workflow.model_abilities import (
     HasRecords,
     ModelAttributes,
@@ -74,8 +76,8 @@ def evaluate_fields(
     horizon: int | None,
     plot: bool,
     screen: Progress,
-) -> None:
-    """Print and save the errors on `simulations` or, if None, on the validation samples."""
+) -> dict[str, Any]:
+    """Print, save and return the errors on `simulations` or, if None, on the validation samples."""
     config = trained.config
     chain = trained.stages
     target = ModelAttributes(surrogate.model).target
@@ -100,8 +102,7 @@ def evaluate_fields(
     by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
     has_no_vrmse = ModelAttributes(surrogate.model).predicts_logits or _is_one_cell(first, target)
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
-        _evaluate_losses(by_loss, steps, folder, screen)
-        return
+        return _evaluate_losses(by_loss, steps, folder, screen)
     predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
     evaluation = plugins.load(f"{METRICS}:FieldEvaluation", "evaluate")(
         predict,
@@ -121,7 +122,17 @@ def evaluate_fields(
                 weights = CellWeights.declared(contracts[-1](), chain, target, placed=placed)
             arrays = fetched(without_context(step.arrays))
             cells = weights.of(step.sample.box, arrays, target)
-            evaluation.add(arrays, step.trajectory, step.position, scored=step.scored, cells=cells)
+            origin = Origin.of(step.sample)
+            if step.sample.member and len(contracts) > 2:  # each series counts from 0
+                origin = origin._replace(simulation=f"{origin.simulation} of {step.sample.stream}")
+            evaluation.add(
+                arrays,
+                step.trajectory,
+                step.position,
+                scored=step.scored,
+                cells=cells,
+                origin=origin,
+            )
             counts[step.simulation] += step.scored
             fingerprints += [step.sample.fingerprint] * step.scored
             screen.turn(lambda: f"{counts.total()} samples evaluated")
@@ -153,6 +164,7 @@ def evaluate_fields(
     if plot:
         evaluation.draw(folder, results)
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
+    return dict(results)
 
 
 def _limit(config: Config) -> str:
@@ -170,7 +182,7 @@ def _is_one_cell(step: _Step, target: str) -> bool:
 
 def _evaluate_losses(
     evaluation: Any, steps: Iterable[_Step], folder: Path, screen: Progress
-) -> None:
+) -> dict[str, Any]:
     with screen:
         for count, step in enumerate((step for step in steps if step.scored), 1):
             evaluation.add(fetched(step.arrays))
@@ -179,6 +191,7 @@ def _evaluate_losses(
     screen.print(evaluation.write(folder))
     screen.print("No VRMSE, rollout or plot: only the loss can compare the output with the target.")
     screen.print(f"written: {folder / 'losses.json'}")
+    return dict(json.loads((folder / "losses.json").read_text()))
 
 
 def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> bool:

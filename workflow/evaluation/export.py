@@ -6,18 +6,23 @@ The work on the network is done by `learners.deploy`, which is loaded by dotted 
 from __future__ import annotations
 
 import logging
+import math
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from workflow import plugins, ragged
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
+from workflow.evaluation.trained import TrainedRun, find_trained_run
+from workflow.evaluation.validation_loss import validation_losses
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
 from workflow.types import Array
+from workflow.utils.commands import spelled
 from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
 from workflow.windows.steps import single_step
@@ -30,6 +35,8 @@ PLAIN = "learners.surrogate:export"
 EXPORTER = "learners.deploy.exporter:Exporter"
 PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
 FORMATS = ("safetensors", "onnx", "torchscript")
+METHODS = ("predict", "reconstruct", "encode", "draw")
+CHOICES = {"format": FORMATS, "method": METHODS, "quantize": ("int8", "int4")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,6 +53,9 @@ class ExportOptions:
     inline: bool = False
 
     def __post_init__(self) -> None:
+        for name, choices in CHOICES.items():
+            if (value := getattr(self, name)) not in (None, *choices):
+                raise ConfigError(f"--{name} must be one of {', '.join(choices)}, got {value!r}.")
         least = {"tensor_train": 1, "skip_blocks": 2, "modules": 1, "calibration_steps": 0}
         for name, limit in least.items():
             flag, value = "--" + name.replace("_", "-"), getattr(self, name)
@@ -107,9 +117,8 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     if Path(out).suffix.lower() in PICKLES and options.format != "torchscript":
         log.warning(
             "%s will have the format %s, which torch.load cannot read. For a file that "
-            "torch.jit.load and libtorch read, add --format torchscript.",
-            out,
-            options.format,
+            "torch.jit.load and libtorch read, add %s.",
+            *(out, options.format, spelled("--format torchscript")),
         )
     checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
@@ -129,7 +138,17 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     history = about.get("history", 0)
     replayed = [single_step(sample, history) for sample in replayed]
     held_out = [single_step(sample, history) for sample in held_out]
-    return export_contents(arrays, about, out, options, replayed=replayed, held_out=held_out)
+    loss = None
+    with suppress(ConfigError):  # a checkpoint away from its run has no config
+        loss = partial(_validation_loss, find_trained_run(place, checkpoint))
+    return export_contents(
+        arrays, about, out, options, replayed=replayed, held_out=held_out, loss=loss
+    )
+
+
+def _validation_loss(trained: TrainedRun, surrogate: Any) -> float:
+    losses = validation_losses(trained, surrogate)
+    return math.nan if losses is None else losses.mean()["total"]
 
 
 def export_contents(
@@ -140,10 +159,16 @@ def export_contents(
     *,
     replayed: Sequence[Mapping[str, Array]],
     held_out: Sequence[Mapping[str, Array]],
+    loss: Callable[[Any], float] | None = None,
 ) -> ExportReport:
-    """Export the arrays and header of a model, given its calibration and validation samples."""
+    """Export the arrays and header of a model; for the keywords, see its `Exporter`."""
     exporter = plugins.load(EXPORTER, "export")(
-        arrays, about, replayed=replayed, held_out=held_out, options=options.for_file(out)
+        arrays,
+        about,
+        replayed=replayed,
+        held_out=held_out,
+        options=options.for_file(out),
+        loss=loss,
     )
     encoded = dict(exporter.initial)
     workers = 1 if options.inline else min(options.parts, len(os.sched_getaffinity(0)))

@@ -155,11 +155,12 @@ class ExportedModel(TrainedRun):
         return tuple(self.predictor.chain())
 
 
-def find_trained_run(path: Path) -> TrainedRun:
-    """Load the given checkpoint, or a run folder's best or newest one, with its config."""
-    checkpoint = read_newest_valid(
-        best_or_all(path), lambda found: (found, read_checkpoint(found))
-    )[0]
+def find_trained_run(path: Path, chosen: Path | None = None) -> TrainedRun:
+    """Load a checkpoint with its config: of a run folder the `chosen`, best or newest one."""
+    checkpoint = (
+        chosen
+        or read_newest_valid(best_or_all(path), lambda found: (found, read_checkpoint(found)))[0]
+    )
     config = checkpoint.resolve().parents[1] / "config.yaml"
     if not config.is_file():
         raise ConfigError(

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from itertools import pairwise, takewhile
 from operator import attrgetter
@@ -23,6 +23,7 @@ from typing import Any
 
 from workflow.config.schema import TransformsConfig
 from workflow.contract import DataContract
+from workflow.contract.ranges import widened
 from workflow.errors import ConfigError
 from workflow.ingest import assignments, packing, partition
 from workflow.ingest.contracts import ContractCheck
@@ -148,6 +149,7 @@ class InFlight:
         self._sample_bytes = sample_bytes
         self._repeated_arrays = repeated_arrays
         self._check = check or ContractCheck(())
+        self._ranges = self._check.contract.ranges
         self._has_spectra = has_spectra
         self._has_compared = False
         self._resumed = False
@@ -417,6 +419,7 @@ class InFlight:
             iteration.ended.update(made)
             keys = iteration.add_samples(result, pack)
             iteration.description = result.description
+            iteration.parameters = result.parameters
             if self.ordered is None:  # otherwise they are frames, which the window may still drop
                 self.outcomes.transformed(keys)
 
@@ -549,6 +552,8 @@ class InFlight:
                 return
             if iteration.windowed is not None:
                 self._record_windowed(iteration, iteration.windowed)
+            if iteration.parameters and iteration.made and not iteration.held_out:
+                self._ranges = widened(self._ranges, iteration.parameters)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
             self._kept_bytes = iteration.bytes.kept
@@ -642,7 +647,7 @@ class InFlight:
 
     def contract(self) -> DataContract:
         """Return what is known of the data so far."""
-        contract = self._check.contract
+        contract = replace(self._check.contract, ranges=self._ranges)
         return contract.including(self.ordered.windows.contract()) if self.ordered else contract
 
     def windows_state(self) -> Callable[[], Mapping[str, Array]]:

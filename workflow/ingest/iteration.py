@@ -60,6 +60,7 @@ class InFlightIteration:
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
     description: DataContract | None = None  # of its frames, until it has been compared
+    parameters: Mapping[str, float] | None = None
     retried: set[str] = field(default_factory=set)  # readers whose replacement reads it again
 
     def key(self, box: Box) -> Key:

@@ -148,6 +148,7 @@ class TransformResult(ReadResult, SampleResult):
     polled: bool = False  # whether the actor polled the stream afterwards
     next_poll: PollResult | None = None  # what it found
     description: DataContract | None = None  # of the first frame
+    parameters: Mapping[str, float] | None = None  # of that frame
     fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
     outline: Outline | None = None  # of the frames, if several actors hold their time windows
 

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from workflow.contract import DataContract
+from workflow.contract.ranges import RangeCheck
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import (
@@ -88,6 +89,7 @@ class Pipeline:
         self._where = f"{where}: " if where else ""
         self._describer = FrameDescriber(self._chains.shared)
         self._check = ContractCheck(self._chains.shared, contract, self._where)
+        self._ranges = RangeCheck(contract or DataContract())
         self._has_begun = False
         self._latest = DataContract()
         self.drops = DropReport()
@@ -108,7 +110,7 @@ class Pipeline:
 
     def with_seed(self, seed: int) -> Pipeline:
         """Return a copy of an unused pipeline for other draws, which repeats no warning."""
-        other = copy.deepcopy(self, {id(self._check): self._check})
+        other = copy.deepcopy(self, {id(one): one for one in (self._check, self._ranges)})
         other._seed = seed
         return other
 
@@ -118,6 +120,7 @@ class Pipeline:
             return frame
         if self._model is not None:
             frame = with_known_detectors(frame, self._chains.shared, self._model)
+            self._ranges.check(frame.parameters, self._where)
         first = not frame.member.step if frame.member else not self._has_begun
         self._has_begun = True
         self._latest = self._describer.describe(frame)

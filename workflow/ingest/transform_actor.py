@@ -319,6 +319,7 @@ class TransformActor:
                 continue
             if result.description is None:
                 result.description = self._describer.describe(frame)
+                result.parameters = frame.parameters
                 result.fingerprint = frame.box.index, _checksum(frame)
             if request.read_only:
                 break

@@ -17,6 +17,7 @@ from workflow.config.loader import Config, load_config
 from workflow.config.source import SourceConfig
 from workflow.contract import DataContract
 from workflow.contract.description import Interval
+from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
@@ -41,6 +42,7 @@ from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.transform_abilities import parameter_names
 from workflow.types import Sample
 from workflow.utils.commands import billow_command
 
@@ -48,7 +50,10 @@ log = logging.getLogger(__name__)
 
 INFER_LAYOUT = "workflow.suggestion.layouts.infer:infer_layout"  # loaded only for plain arrays
 UNUSED_SECTIONS = ("transforms={chain: [{}]}", "learners={model: {}, optimizer: {}}")
+DICT = "<config "  # begins the name of one without a file
 UNUSED_KEYS = ("validation", "reducer", "faults")  # which may refer to those sections
+
+Data = Path | Mapping[str, Any]  # a series, a run folder or a config
 
 
 @dataclass(frozen=True)
@@ -66,7 +71,7 @@ class Simulation:
 
 
 def read_simulations(
-    paths: Sequence[Path],
+    paths: Sequence[Data],
     chain: Sequence[Transform],
     trained: Config,
     name: str,
@@ -91,16 +96,21 @@ def read_simulations(
     selection = Selection(chain, trained.source.tiles)
     names = (f"{name}-{number}" for number in itertools.count())
     live = wait_s is not None
-    for index, (first, *others) in enumerate(find_simulations(paths, chain, declared, live=live)):
+    ensemble = trained.source.ensemble
+    wanted = parameter_names(chain)
+    if None in wanted:
+        wanted.append(contract.parameters or [*(ensemble.ranges if ensemble else ())])
+    files = as_paths(paths)
+    for index, (first, *others) in enumerate(find_simulations(files, chain, declared, live=live)):
         own = None  # the layout in a config
         if is_config(first):
-            config = load_source(first)
+            config = load_source(paths[files.index(first)])
             if config.source.contact is None:
                 _warn_if_trained_on(first, config, trained)
                 report = ReadReport()
-                yield Simulation(
-                    index, first, _simulate(config, selection, next(names), report), report
-                )
+                arguments = Arguments(config.source, wanted)
+                iterations = _simulate(config, arguments, selection, next(names), report)
+                yield Simulation(index, first, iterations, report)
                 continue
             generations = [_files_of(first, config, live=live)]
             own = config.source.layout
@@ -191,14 +201,19 @@ def _offered_records(
     return set(chains.offered_records(chain, {*info.records, *info.occasional}))
 
 
-def load_source(path: Path) -> Config:
+def as_paths(data: Sequence[Data]) -> list[Path]:
+    """Return the paths, with a name in place of each config that is a dict."""
+    return [one if isinstance(one, Path) else Path(f"{DICT}{i}>") for i, one in enumerate(data)]
+
+
+def load_source(path: Data) -> Config:
     """Load a config of which only `source` and `seed` are used, so that it needs nothing else."""
     return load_config(path, *UNUSED_SECTIONS, *(f"{key}=null" for key in UNUSED_KEYS))
 
 
 def is_config(path: Path) -> bool:
     """Return whether a path names a config rather than data."""
-    return path.suffix in (".yaml", ".yml")
+    return path.suffix in (".yaml", ".yml") or path.name.startswith(DICT)
 
 
 def is_stream(path: Path) -> bool:
@@ -248,7 +263,7 @@ def _warn_if_trained_on(path: Path, config: Config, trained: Config) -> None:
 
 
 def _simulate(
-    config: Config, selection: Selection, name: str, report: ReadReport
+    config: Config, arguments: Arguments, selection: Selection, name: str, report: ReadReport
 ) -> Generator[Iteration | None]:
     """Run the producer or the ensemble of a config. Raise NodeLost if it fails."""
     warnings = StreamWarnings(name)
@@ -258,6 +273,7 @@ def _simulate(
     ) as outputs:
         for output in outputs:
             arrival = open_layout(output, name, warnings)
+            arrival.parameters = arguments.added_to(arrival.parameters)
             report.records.update(arrival.offers())
             yield selection.copy(arrival, intervals)
 

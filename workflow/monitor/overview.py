@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -25,7 +26,12 @@ FAULTS = tuple(f"{process}/lost" for process in PROCESSES)
 JOINS = ("producer/start", *(f"{process}/join" for process in PROCESSES))
 NOTES = 200  # kept from the start of a run, and as many from its end
 PICTURES = 4  # kinds of image per event name
-CHANGES = {"sample_set": "other validation samples", "units": "other units"}  # by event field
+OTHER_SAMPLES = "other validation samples"
+CHANGES = {
+    "sample_set": OTHER_SAMPLES,
+    "units": "other units",
+    "samples": OTHER_SAMPLES,
+}  # by field
 MAX_CHANGES = 1000
 
 
@@ -39,6 +45,9 @@ class RunOverview:
         lost: The processes that failed.
         validation_sizes: The samples of the first and of the latest validation.
         changes: Each step from which the validation loss means something else, and why.
+        validated: The fields of `CHANGES` at the latest validation.
+        lowest: The lowest validation loss since they last changed, and its step.
+        vrmse: The latest one.
     """
 
     def __init__(self) -> None:
@@ -48,7 +57,9 @@ class RunOverview:
         self.lost = LostProcesses()
         self.validation_sizes: tuple[int, int] | None = None
         self.changes: list[tuple[float, str]] = []
-        self._validated: dict[str, float | None] = {}
+        self.validated: dict[str, float | None] = {}
+        self.lowest: tuple[float, int] | None = None
+        self.vrmse: float | None = None
         self._first_notes: list[str] = []
         self._last_notes: deque[str] = deque(maxlen=NOTES)
         self._notes = 0
@@ -64,7 +75,7 @@ class RunOverview:
         if last > first:
             return f"the validation set grew from {first} to {last} samples"
         reasons = {reason for _, reason in self.changes}
-        if CHANGES["sample_set"] in reasons:
+        if OTHER_SAMPLES in reasons:
             return "the validation set changed during the run"
         return "the units of the validation loss changed during the run" if reasons else ""
 
@@ -108,13 +119,22 @@ class RunOverview:
         step = step_of(event)
         self._add(event, "validation", step, number(event.get("value")))
         now = {key: number(event.get(key)) for key in CHANGES}
-        changed = [key for key, before in self._validated.items() if now[key] != before]
+        changed = [key for key, before in self.validated.items() if now[key] != before]
         if changed and step is not None and len(self.changes) < MAX_CHANGES:
             self.changes.append((float(step), CHANGES[changed[0]]))
-        self._validated = now
+        self.validated = now
+        if changed:
+            self.lowest = None
+        loss = number(event.get("value"))
+        if loss is not None and step is not None and math.isfinite(loss):
+            self.lowest = min(self.lowest or (loss, step), (loss, step))
         if samples := as_int(event.get("samples")):
             first = self.validation_sizes[0] if self.validation_sizes else samples
             self.validation_sizes = (first, samples)
+
+    def _baselines(self, event: Event) -> None:
+        is_vrmse = str(event.get("metric")).startswith("VRMSE")
+        self.vrmse = number(event.get("value")) if is_vrmse else None
 
     def _terms(self, event: Event) -> None:
         for term, value in numbers(event.get("terms")).items():
@@ -147,6 +167,7 @@ class RunOverview:
 _TAKE: dict[str, Callable[[RunOverview, Event], None]] = {
     "learner/loss": RunOverview._loss,
     "learner/heldout_loss": RunOverview._held_out_loss,
+    "validation/baselines": RunOverview._baselines,
     "forgetting/loss": RunOverview._terms,
     "physics/fields": RunOverview._terms,
     "stream/iteration": RunOverview._iteration,

@@ -135,6 +135,8 @@ def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
 
 def _curves(overview: RunOverview) -> Iterator[str]:
     losses = sorted(_lines(overview, "learner/loss"), key=lambda line: line.name)
+    scale = overview.tally.loss_scale
+    losses = [svg.Line(name=one.name, x=one.x, y=scale.apply(one.x, one.y)) for one in losses]
     yield _titled(
         "Loss of each learner, and on validation data",
         [*losses, *_lines(overview, "learner/heldout_loss")],

@@ -16,6 +16,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import chain
 from operator import itemgetter
@@ -29,7 +30,8 @@ from workflow.compat.saved_config import read_saved
 from workflow.errors import DataError
 from workflow.garbage import collection_paused
 from workflow.monitor.overview_reader import read_overview
-from workflow.monitor.run_stats import RunStats, sanitise
+from workflow.monitor.run_stats import RunStats, numbers, sanitise
+from workflow.scores import verdict
 from workflow.state.journal import Event
 from workflow.state.journal_reader import EventBatches, require_journal_files
 from workflow.state.liveness import read_summary, run_status
@@ -332,19 +334,26 @@ class RunData:
     def __dir__(self) -> Iterable[str]:
         return [*super().__dir__(), *self._areas]
 
+    def __fspath__(self) -> str:
+        """Let a run stand for its folder."""
+        return os.fspath(self.folder)
+
     def __repr__(self) -> str:
-        """Show the run's state and each table's name, length and columns."""
-        events = sum(map(len, self.tables.values()))
-        lines = [f"{self.folder}: {self.state} ({sanitise(self.why)}), {events:,} events"]
-        if self.broken:
-            lines.append(f"{self.broken} broken line(s) of its journal were skipped")
-        for area, tables in self._areas.items():
-            for quantity, table in tables.items():
-                columns = ", ".join(sanitise(column, 30) for column in list(table)[2:10])
-                more = ", ..." if len(table.columns) > 10 else ""
-                name = sanitise(f".{area}.{quantity}", 40)
-                lines.append(f"  {name:32}{len(table):>10,}  {columns}{more}")
-        return "\n".join(lines)
+        """Show the run's state and result, and the groups of tables if they have been read."""
+        lines = [f"{self.folder}: {self.state} ({self.why})"]
+        summary = self.summary
+        with suppress(KeyError, TypeError, ValueError):  # it has no such result
+            lines.append(f"  {summary['training_steps']} steps on {summary['samples']} samples")
+            first, last = float(summary["loss_first"]), float(summary["loss_last"])
+            lines.append(f"  validation loss {last:.4g} (untrained: {first:.4g})")
+            scores = summary["baselines"]
+            errors = numbers(scores["baselines"])
+            lines.append(f"  {verdict(scores['metric'], float(scores['value']), errors, None)}")
+        if "_journal" in vars(self):
+            lines.append(f"  tables: {', '.join(self._areas)}")
+            if self.broken:
+                lines.append(f"  {self.broken} broken line(s) of its journal were skipped")
+        return "\n".join(sanitise(line, 1000) for line in lines)
 
 
 def load_run(folder: str | os.PathLike[str]) -> RunData:

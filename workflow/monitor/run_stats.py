@@ -13,7 +13,7 @@ from typing import Any
 from workflow.averaging.schemes import describe_hardware
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
-from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
+from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
 from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_input
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
@@ -151,6 +151,7 @@ class RunStats:
         self.skipped = self.late = self.restarts = 0
         self.wait_s: float | None = None
         self.loss = BoundedCurve()  # mean over the learners of a step
+        self.loss_scale = TrainingScale()
         self.held_out = BoundedCurve()
         self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
         self.beaten: dict[str, bool] = {}  # metric -> whether a baseline is at least as good
@@ -404,6 +405,7 @@ class RunStats:
         value = number(event.get("value"))
         if value is not None:
             self.held_out.append(value)
+        self.loss_scale.add(step_of(event), numbers(event.get("training_factors")).get("total"))
 
     def _baselines(self, event: Event) -> None:
         metric, value = sanitise(event.get("metric"), 60), number(event.get("value"))

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from workflow.monitor import curve, lost_processes, remaining, run_stats
+from workflow.monitor import curve, lost_processes, remaining, run_stats, step_loss
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.snapshots import OtherVersion, SectionFormat, read_header, write_header
 from workflow.state import forgetting, ledger
@@ -35,6 +35,7 @@ OVERVIEW_FORMAT = SectionFormat(
         ledger.ByteCounts,
         lost_processes.LostProcess,
         lost_processes.LostProcesses,
+        step_loss.TrainingScale,
         remaining.TimeRemaining,
         run_stats.DigestTracker,
         run_stats.EnsembleProgress,

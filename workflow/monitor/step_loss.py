@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
 
 from workflow.state.journal import Event
+from workflow.types import Array
 
 Terms = Mapping[str, float]
+
+MAX_FACTORS = 2000
 
 
 def micro_batch_of(event: Event) -> str:
@@ -35,6 +41,35 @@ def step_loss(micro_batches: Iterable[Sequence[Terms]]) -> dict[str, float]:
     for term, count in counts.items():
         sums[term] /= count
     return sums
+
+
+class TrainingScale:
+    """Takes a term of the training loss to the scale of the validation loss.
+
+    Each validation measures the factor, which moves with the normalisation.
+    """
+
+    def __init__(self) -> None:
+        self._steps: list[float] = []
+        self._factors: list[float] = []
+
+    def add(self, step: int | None, factor: float | None) -> None:
+        """Take the factor of a validation, if it has a valid one."""
+        if step is not None and factor is not None and 0 < factor < math.inf:
+            if len(self._steps) > MAX_FACTORS:
+                del self._steps[1::2], self._factors[1::2]
+            self._steps.append(step)
+            self._factors.append(factor)
+
+    def apply(self, steps: Any, losses: Any) -> Array:
+        """Convert the losses of these steps."""
+        factors = np.interp(steps, self._steps, self._factors) if self._steps else 1.0
+        with np.errstate(over="ignore"):
+            return np.asarray(np.multiply(losses, factors))
+
+    def at(self, step: float, loss: float | None) -> float | None:
+        """Convert one loss, if it is known."""
+        return None if loss is None else float(self.apply(step, loss))
 
 
 def _rank(terms: Terms) -> float:

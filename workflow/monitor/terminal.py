@@ -62,7 +62,7 @@ class LiveView:
             f"{tally.noun}s {tally.seen}" + (f" ({tally.lost} lost)" if tally.lost else ""),
             f"samples {tally.samples}",
             f"steps {tally.steps}",
-            f"loss {_number(tally.loss.last)}",
+            f"loss {_number(tally.loss_scale.at(tally.steps, tally.loss.last))}",
             f"validation loss {_number(tally.held_out.last)}",
             f"learners {len(tally.learners)}",
         ]
@@ -125,7 +125,11 @@ class LiveView:
         yield "training", tally.training_words()
         if tally.bottleneck:
             yield "bottleneck", tally.bottleneck
-        yield "loss", _format_curve(tally.loss.first, tally.loss.last)
+        scaled = tally.loss_scale.at
+        yield (
+            "loss",
+            _format_curve(scaled(0, tally.loss.first), scaled(tally.steps, tally.loss.last)),
+        )
         untrained = number((summary or {}).get("loss_first"))
         first = tally.held_out.first if untrained is None else untrained
         yield "validation loss", _format_curve(first, tally.held_out.last)

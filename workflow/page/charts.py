@@ -9,14 +9,14 @@ from bisect import bisect
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
 from workflow.monitor.csv_files import format_cell
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.run_stats import numbers, sanitise
-from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
+from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, value_range
 from workflow.state.journal import Event, number
 
@@ -28,7 +28,7 @@ WIDEST = 4000  # pixels
 ALL = 2**40  # a width in pixels that disables downsampling
 PICTURES = 64  # images kept per chart
 RATE_OVER = 10  # events that a rate is averaged over
-LOSSES = ("learning/", "forgetting/", "rollout/", "callbacks/")
+LOSSES = ("learning/", "forgetting/", "rollout/", "callbacks/", "ensemble/error ")
 LEARNING_RATE = "learning/learning rate"
 
 JsonObject = dict[str, Any]  # as it is sent to the browser
@@ -47,7 +47,7 @@ class ChartInfo:
     unit: str
     meaning: str
     nothing: str  # placeholder text for an empty chart
-    x: Literal["time", "step", "iteration", "age", "cell", "horizon"] = "time"
+    x: str = "time"  # a key of `UNITS_OF_X`, or a parameter
     log: bool = False  # always logarithmic; for losses, see `spans_decades`
     counts: bool = False  # whole numbers, which hold until the next point
     definition: str = ""  # of a term in the title; always visible, unlike `meaning`
@@ -67,6 +67,7 @@ class Chart:
         self.interruptions: list[tuple[float, str]] = []  # the x and the label of other marks
         self.changes: Sequence[tuple[float, str]] = ()  # see `RunOverview`
         self.caption = ""
+        self.training_scale = TrainingScale()
         self._breaks: deque[float] = deque(maxlen=100)  # x at which a dead run was resumed
 
     def interrupt(self, x: float) -> None:
@@ -96,10 +97,14 @@ class Chart:
         for name, series in self.curves.items():
             few = max(1, min(mean, len(series) // 10))  # or a short curve would be flat
             x, y = series.thinned(low, high, width=width, mean=few)
+            latest = series.last
+            if name == "training":
+                y = self.training_scale.apply(x, y).tolist()
+                latest = self.training_scale.at(series.newest, latest)
             if width <= WIDEST:
                 y = [float(f"{value:.6g}") for value in y]  # enough precision for a screen
             x, y = self._with_gaps(x, y)
-            facts = {"not_finite": series.not_finite, "latest": series.last}
+            facts = {"not_finite": series.not_finite, "latest": latest}
             curves.append({"name": name, "x": x, "y": y, **facts})
         for name, (x, y) in self.lines.items():
             curves.append({"name": name, "x": x, "y": y, "not_finite": 0, "line": True})
@@ -159,7 +164,9 @@ def to_csv(about: ChartInfo, data: JsonObject) -> str:
             y = bottom + (row + 0.5) / rows * (top - bottom)
             lines.writerow([picture["at"], f"{x:.6g}", f"{y:.6g}", f"{value:.6g}"])
         return text.getvalue()
-    lines.writerow(["curve", UNITS_OF_X[about.x], format_cell(_heading(about, about.unit))])
+    lines.writerow(
+        ["curve", UNITS_OF_X.get(about.x, about.x), format_cell(_heading(about, about.unit))]
+    )
     for curve in data["curves"]:
         points = zip(curve["x"], curve["y"], strict=True)
         lines.writerows([format_cell(curve["name"]), x, y] for x, y in points if y is not None)
@@ -240,6 +247,13 @@ class ProfileChart(Chart):
         data = super().drawn(low, high, width=width, mean=1)
         curves = [{**curve, "line": False} for curve in data["curves"]]
         return {**data, "curves": curves}
+
+
+class ScatterChart(ProfileChart):
+    """One point for each ensemble member, stored in `lines`."""
+
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
+        return {**super().drawn(low, high, width=width, mean=1), "marks": True, "scatter": True}
 
 
 class ImageChart(Chart):

@@ -102,6 +102,7 @@ class RunComparison:
             for run, chart in charts.items()
             for curve in chart["curves"]
         ]
+        curves = _in_reading_order(curves)
         about = next(iter(charts.values()), None) or {
             **self._readers[0].chart(query),
             "nothing": "No run is selected.",
@@ -164,6 +165,19 @@ class RunComparison:
                 self._readers[run] = PageReader(self._folders[run])
                 self._readers[run].start()
             return self._readers[run]
+
+
+def _in_reading_order(curves: list[JsonObject]) -> list[JsonObject]:
+    """Put the main curves first, and keep one of the baselines that end alike."""
+    kept: dict[object, JsonObject] = {}
+    for curve in sorted(curves, key=lambda curve: curve["minor"]):
+        is_baseline = curve["name"].endswith(("(baseline)", ": persistence"))
+        first = kept.setdefault(
+            (curve["style"], *curve["y"][-1:]) if is_baseline else id(curve), curve
+        )
+        if first is not curve:
+            first["name"] = first["name"].rpartition(": ")[2]
+    return [*kept.values()]
 
 
 def _main_curve(chart: JsonObject) -> str:

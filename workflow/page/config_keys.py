@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -12,6 +14,8 @@ from workflow.config.aliases import join, with_current_keys
 from workflow.config.schema import LearnersConfig
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
+from workflow.monitor.run_stats import numbers
+from workflow.saved_objects import USE
 from workflow.utils.credentials import hide_credentials
 
 SECTION = re.compile(r"^(?=[a-z_]+:)", re.MULTILINE)
@@ -42,6 +46,25 @@ def differing_keys(configs: Sequence[Mapping[str, str]]) -> list[str]:
     """Return the keys that do not have the same value in all configs. Absent counts as null."""
     keys = dict.fromkeys(key for config in configs for key in config)
     return [key for key in keys if len({config.get(key, "null") for config in configs}) > 1]
+
+
+def read_sizes(folder: Path) -> dict[str, float]:
+    """Return the number of parameters of each module that a run was given as an object."""
+    with suppress(ConfigError, ValueError, AttributeError, RecursionError):
+        if (folder / "manifest.json").is_file():
+            return numbers(json.loads(read_text(folder / "manifest.json")).get("modules"))
+    return {}
+
+
+def object_labels(sizes: Mapping[str, float | None]) -> dict[str, str]:
+    """Return how to show each config value. A saved object keeps a digest only if it needs one."""
+    labels = {}
+    for value, size in sizes.items():
+        if saved := USE.fullmatch(value):
+            labels[saved] = saved[2] + ("" if size is None else f" ({size:,.0f} parameters)")
+    counts = Counter(labels.values())
+    named = {s[0]: text + f" #{s[1][:4]}" * (counts[text] > 1) for s, text in labels.items()}
+    return {value: named.get(value, value) for value in sizes}
 
 
 @lru_cache(maxsize=256)

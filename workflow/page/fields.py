@@ -25,7 +25,10 @@ def add_field(charts: dict[str, Chart], event: Event) -> Iterator[str]:
     full = sum(chart.startswith("fields/") for chart in charts) >= MAX_CHARTS
     if step is None or (full and _info(name, "error").name not in charts):
         return
-    window, rms = sanitise(event.get("window"), 60), number(event.get("value"))
+    window, rms = (
+        sanitise(event.get("label") or event.get("window"), 200),
+        number(event.get("value")),
+    )
     if rms is not None and math.isfinite(rms):
         captions = {"truth": window, "prediction": window, "error": f"RMS {rms:.3g}"}
     else:

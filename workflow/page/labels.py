@@ -8,9 +8,9 @@ from workflow.page.charts import ChartInfo
 ABOUT = (
     ChartInfo(
         name="learning/total", title="Loss", unit="", x="step",
-        meaning="Training loss, averaged over the learners of each step. The validation loss is "
-        "on held-out samples, on their own scale. Ticks on the axis mark where those samples or "
-        "the units changed; compare it only between two ticks.",
+        meaning="The training loss of each step and the loss on the validation samples, both on "
+        "the scale of those samples. Ticks on the axis mark where the samples or the units "
+        "changed; compare the validation loss only between two ticks.",
         nothing="No training step was taken yet.",
     ),
     ChartInfo(

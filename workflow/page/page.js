@@ -15,7 +15,7 @@ const LABEL = 20; // least pixels between the labels of a logarithmic axis
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
 const X_LABELS = { step: "training step", age: "age [iterations]", horizon: "horizon [model steps]" };
-const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^reducer\/norms$/;
+const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^ensemble\/error |^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
@@ -423,6 +423,7 @@ function options(chart, payload, width, log) {
     const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
     const line = { label: labelOf(curve), stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if ("run" in curve) line.width = curve.minor ? 1.25 : 2.5;
+    if (faint) line.show = false; // until its entry in the legend is clicked
     if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
     if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });
     if (curve.line && !payload.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
@@ -438,11 +439,11 @@ function options(chart, payload, width, log) {
     legend: { show: !lanes, markers: { fill: (_, i) => i ? legendKey(series[i - 1]) : null } },
     cursor: { sync: { key: payload.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
     scales: {
-      x: { time: payload.x === "time", range: (_, low, high) => payload.bars ? beyond(payload, low, high) : span(payload.x, ...withMarks(chart, low, high)) },
+      x: { time: payload.x === "time", range: (_, low, high) => payload.bars || payload.scatter ? beyond(payload, low, high) : span(payload.x, ...withMarks(chart, low, high)) },
       y: lanes ? { range: [-0.6, lanes.length - 0.4] } : payload.bars || payload.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: decades } : {},
     },
     axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
-      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => splits.map((at) => payload.x === "time"
+      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter ? distinct(splits) : splits.map((at) => payload.x === "time"
       ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : ""), ...(payload.x === "time" && { splits: timeTicks }) }, { ...axis, ...upright }],
     series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {

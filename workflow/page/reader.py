@@ -13,6 +13,7 @@ from pathlib import Path
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader, read_overview
 from workflow.monitor.snapshots import SectionFormat
+from workflow.monitor.step_loss import TrainingScale
 from workflow.monitor.terminal import LiveView
 from workflow.page import callbacks, charts, plasma
 from workflow.page.charts import WIDEST, JsonObject
@@ -39,7 +40,9 @@ CHARTS_FORMAT = SectionFormat(
         charts.HistogramChart,
         charts.ImageChart,
         charts.ProfileChart,
+        charts.ScatterChart,
         charts.Slope,
+        TrainingScale,
         charts.StepMeans,
         charts.TimelineChart,
         liveness.HeartbeatRecord,

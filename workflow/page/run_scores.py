@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
+from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import step_of
 from workflow.state.journal import ROLLBACKS, Event, RollbackFilter, decode, number, run_file
 from workflow.state.journal_reader import events_reversed
+from workflow.state.liveness import read_summary
 
 HELD_OUT = "learner/heldout_loss"
+BASELINES = "validation/baselines"
 STEPS = ("reduce/update", "dataset/step")
 SEARCH_BYTES = 2**25  # a longer journal has snapshots, which are faster than a search
 BLOCK_BYTES = 2**18
@@ -20,12 +23,14 @@ BLOCK_BYTES = 2**18
 
 @dataclass(frozen=True, kw_only=True)
 class RunScores:
-    """The lowest and the latest point of the held-out loss; None without validation."""
+    """The validation results; None without any. `best` is among those on the last `sample_set`."""
 
     steps: int = 0
     best: float | None = None
     best_step: int | None = None
     last: float | None = None
+    vrmse: float | None = None
+    sample_set: float | None = None
 
 
 class ScoreReader:
@@ -40,17 +45,28 @@ class ScoreReader:
         if not file.exists():
             return RunScores()
         if file.stat().st_size <= SEARCH_BYTES:
-            found = ((step_of(e), number(e.get("value"))) for e in _search(file, HELD_OUT))
-            points = [(loss, step) for step, loss in found if step is not None and loss is not None]
-            last = points[-1][0] if points else None
+            overview = RunOverview()
+            for event in chain(_search(file, HELD_OUT), _search(file, BASELINES)):
+                overview.take(event)
         else:
             self._overview.read()
             overview = self._overview.overview
-            curves = [c.sorted_points() for c in overview.curves.get(HELD_OUT, {}).values()]
-            points = [(float(y), int(x)) for xs, ys in curves for x, y in zip(xs, ys, strict=True)]
-            last = overview.tally.held_out.last
-        best, best_step = min((p for p in points if math.isfinite(p[0])), default=(None, None))
-        return RunScores(steps=_steps_taken(file), best=best, best_step=best_step, last=last)
+        best, best_step = self._best_checkpoint() or overview.lowest or (None, None)
+        return RunScores(
+            steps=_steps_taken(file),
+            best=best,
+            best_step=best_step,
+            last=overview.tally.held_out.last,
+            vrmse=overview.vrmse,
+            sample_set=overview.validated.get("sample_set"),
+        )
+
+    def _best_checkpoint(self) -> tuple[float | None, int | None] | None:
+        """Return the loss and step of the checkpoint that `keep_best` has chosen by its loss."""
+        best = (read_summary(self._folder) or {}).get("best")
+        if isinstance(best, dict) and "criterion" not in best:
+            return number(best.get("loss")), step_of(best)
+        return None
 
 
 def _steps_taken(file: Path) -> int:

@@ -11,14 +11,27 @@ from pathlib import Path
 from workflow.errors import ConfigError
 from workflow.monitor.run_stats import one_line, sanitise
 from workflow.page.charts import JsonObject
-from workflow.page.config_keys import differing_keys, read_keys
+from workflow.page.config_keys import differing_keys, object_labels, read_keys, read_sizes
 from workflow.page.run_folders import is_run, short_names
 from workflow.page.run_scores import RunScores, ScoreReader
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import run_file
 from workflow.state.liveness import SUMMARY, LivenessMonitor, read_summary
 
-HEADINGS = ("run", "state", "steps", "best validation", "at step", "last validation", "config")
+SCORES = {
+    "steps": "steps",
+    "best": "best validation",
+    "best_step": "at step",
+    "last": "last validation",
+    "vrmse": "VRMSE",
+    "set": "set",
+}
+LOSS_KEYS = ("learners.model.loss", "learners.model.use", "transforms.normaliser.use")
+OTHER_SETS = (
+    "The runs have different validation sets, so only those with the same number under 'set' are "
+    "comparable. Give them one with validation.data."
+)
+OTHER_LOSSES = "The runs differ in {}, so their losses may not be comparable. Their VRMSE is."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +43,7 @@ class RunRow:
     problem: str = ""
     scores: RunScores | None = None
     config: dict[str, str] = field(default_factory=dict)
+    sizes: dict[str, float] = field(default_factory=dict)  # of the modules in the config
 
 
 class RowReader:
@@ -65,7 +79,14 @@ class RowReader:
             problem = f"{SUMMARY} is damaged. {problem}".strip()
         state = "diverged" if describe_divergence(summary) else status.state
         why = one_line(status.why)
-        self.row = RunRow(state=state, why=why, problem=problem, scores=scores, config=config)
+        self.row = RunRow(
+            state=state,
+            why=why,
+            problem=problem,
+            scores=scores,
+            config=config,
+            sizes=read_sizes(self.folder),
+        )
         self._final = versions if status.over else None
 
 
@@ -88,7 +109,7 @@ class RunTable:
         return sorted(range(len(self._readers)), key=rank)
 
     def read(self, *, within_s: float = math.inf) -> JsonObject:
-        """Update rows in turn for up to `within_s`, and return the "keys" and all "rows"."""
+        """Update rows in turn for up to `within_s`, and return the "keys", "rows" and "notes"."""
         until = time.monotonic() + within_s
         for _ in self._readers:
             self._readers[self._next].update()
@@ -96,7 +117,9 @@ class RunTable:
             if time.monotonic() >= until:
                 break
         keys = differing_keys([reader.row.config for reader in self._readers if reader.row.config])
-        rows = [
+        known = [reader.row for reader in self._readers]
+        labels = object_labels({v: row.sizes.get(v) for row in known for v in row.config.values()})
+        rows: list[JsonObject] = [
             {
                 "name": name,
                 "folder": sanitise(reader.folder, 1000),
@@ -105,24 +128,33 @@ class RunTable:
                 "problem": reader.row.problem,
                 **vars(reader.row.scores or RunScores()),
                 **({} if reader.row.scores else {"steps": None}),
-                "values": [sanitise(reader.row.config.get(key, "")) for key in keys],
+                "values": [
+                    sanitise(labels.get(reader.row.config.get(key, ""), "")) for key in keys
+                ],
             }
             for name, reader in zip(self.names, self._readers, strict=True)
         ]
-        return {"keys": [sanitise(key) for key in keys], "rows": rows}
+        sets: dict[float, int] = {}
+        for row in rows:
+            own = row.pop("sample_set")
+            row["set"] = None if own is None else sets.setdefault(own, len(sets) + 1)
+        notes = [OTHER_SETS] * (len(sets) > 1)
+        notes += [OTHER_LOSSES.format(sanitise(k)) for k in keys if k.startswith(LOSS_KEYS)][:1]
+        return {"keys": [sanitise(key) for key in keys], "rows": rows, "notes": notes}
 
 
 def table_lines(table: JsonObject) -> Iterator[str]:
     """Format the result of `RunTable.read` as plain text."""
-    lines = [list(HEADINGS)]
+    lines = [["run", "state", *SCORES.values(), "config"]]
     for row in table["rows"]:
-        scores = [_cell(row[name]) for name in ("steps", "best", "best_step", "last")]
+        scores = [_cell(row[name]) for name in SCORES]
         pairs = zip(table["keys"], row["values"], strict=True)
         config = " ".join(f"{key}={value}" for key, value in pairs if value)
         lines.append([row["name"], row["state"], *scores, config])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:
         yield "  ".join(map(str.ljust, line, widths)).rstrip()
+    yield from table["notes"]
     yield from (f"{row['name']}: {row['problem']}" for row in table["rows"] if row["problem"])
 
 

@@ -1,7 +1,7 @@
 "use strict";
 // The table that compares runs, with its order, filter and choice of columns. Depends on page.js.
 
-const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"]];
+const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"], ["VRMSE", "vrmse"], ["Validation set", "set"]];
 const KEY_COLUMNS = 4; // config keys that are shown at first
 const OPERATORS = { "=": (d) => d === 0, "!=": (d) => d !== 0, "<": (d) => d < 0, "<=": (d) => d <= 0, ">": (d) => d > 0, ">=": (d) => d >= 0 };
 const collator = new Intl.Collator("en", { numeric: true });
@@ -98,7 +98,7 @@ function showRuns(table) {
   const sorted = [...nodes].sort(({ dataset: a }, { dataset: b }) =>
     (column < 0 ? 0 : compare(values[a.run][column], values[b.run][column])) || rank.get(a.run) - rank.get(b.run));
   if (sorted.some((node, i) => node !== nodes[i])) place.tBodies[0].append(...sorted);
-  setText(byId("problems"), table.rows.filter((row) => row.problem).map((row) => `${row.name}: ${row.problem}`).join("\n"));
+  setText(byId("problems"), [...table.notes, ...table.rows.filter((row) => row.problem).map((row) => `${row.name}: ${row.problem}`)].join("\n"));
   const states = new Map();
   for (const { state } of table.rows) states.set(state, (states.get(state) ?? 0) + 1);
   document.title = `${table.rows.length} runs`;

@@ -17,7 +17,7 @@ from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, is_only_input, outcome_counts
-from workflow.page import callbacks, fields, plasma
+from workflow.page import callbacks, fields, members, plasma
 from workflow.page.charts import (
     Chart,
     EventChart,
@@ -87,6 +87,7 @@ class PageState:
         self._slopes: dict[str, Slope] = {}
         self._busy_s: dict[str, float] = {}  # by learner
         self._received = 0
+        self._member_of: dict[str, str] = {}  # the members of the validation windows
         self._resumes: list[tuple[float, str]] = []
         self._most_learners = 0  # at the same time
         self._gone: set[str] = set()  # lost actors that have not rejoined
@@ -248,7 +249,8 @@ class PageState:
         if not matrix.rows:
             return []
         now = matrix.rows[-1].losses
-        return [[sanitise(w, 60), matrix.learnt(w), now[w]] for w in matrix.windows if w in now]
+        names = {w: sanitise(self._member_of.get(w, w), 60) for w in matrix.windows if w in now}
+        return [[name, matrix.learnt(w), now[w]] for w, name in names.items()]
 
     # ------------------------------------------------------------ events
 
@@ -371,10 +373,13 @@ class PageState:
     def _held_out_loss(self, event: Event, t: float) -> None:
         step = step_of(event)
         note = self.overview.validation_note()
+        factors = numbers(event.get("training_factors"))
         for term, value in losses(event).items() if step is not None else ():
             self._add_loss(term, "held out", step or 0, value)
             if chart := self.charts.get(f"learning/{term}"):
                 chart.caption = note
+                is_step = term in ("first_step", "last_step")  # they are totals
+                chart.training_scale.add(step, factors.get("total" if is_step else term))
         self.charts["learning/total"].changes = [*self.overview.changes]
 
     def _learning_rate(self, event: Event, t: float) -> None:
@@ -429,6 +434,9 @@ class PageState:
         for state, count in self.overview.tally.ensemble.counts.items():
             self._add("ensemble/members", state, t, count)
 
+    def _member_errors(self, event: Event, t: float) -> None:
+        self._changed(members.add_errors(self.charts, event))
+
     def _bottleneck(self, event: Event, t: float) -> None:
         for stage, share in numbers(event.get("terms")).items():
             self._add("run/bottleneck", stage, t, _percent(share))
@@ -439,7 +447,13 @@ class PageState:
 
     def _windows(self, event: Event, t: float) -> None:
         step, terms = step_of(event), numbers(event.get("terms"))
-        curves = self.charts["forgetting/windows"].curves
+        chart = self.charts["forgetting/windows"]
+        self._member_of = {w: f"member {i:.0f}" for w, i in numbers(event.get("members")).items()}
+        if self._member_of:
+            meaning = "Each curve is the loss on one held-out member, on that member's scale."
+            chart.about = replace(chart.about, title="Loss by held-out member", meaning=meaning)
+        terms = {self._member_of.get(window, window): loss for window, loss in terms.items()}
+        curves = chart.curves
         for gone in [name for name in curves if name not in terms]:
             del curves[gone]
         for window, loss in terms.items() if step is not None else ():
@@ -531,6 +545,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/lr": PageState._learning_rate,
     "learner/field": PageState._field,
     "validation/baselines": PageState._baselines,
+    "validation/members": PageState._member_errors,
     "validation/rollout": PageState._rollout,
     "callback/numbers": PageState._callback_numbers,
     "callback/image": PageState._callback_image,

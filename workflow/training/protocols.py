@@ -76,9 +76,11 @@ class ModelTrainer(Trainer, Protocol):
     Attributes:
         before_queued_block: Is called with its first step. Validations that it starts see the
             weights before that step, and count only if the running block finishes.
+        on_rate: Is called with each step and its learning rate.
     """
 
     before_queued_block: Callable[[int], None]
+    on_rate: Callable[[int, float], None]
 
     @property
     def learners(self) -> LearnerGroup: ...

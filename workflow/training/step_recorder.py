@@ -37,6 +37,7 @@ class StepRecorder(StepCounters):
         self._max_skipped = max_skipped
         self._history = StepHistory(driver.ledger, budget_bytes=STORE_SHARE * store_bytes)
         self.before_queued_block: Callable[[int], None] = lambda step: None
+        self.on_rate: Callable[[int, float], None] = lambda step, rate: None
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
@@ -44,6 +45,8 @@ class StepRecorder(StepCounters):
         self.suspects |= update["suspects"]
         for event, fields in result.events:  # with the time of the step, not of its commit
             self._journal.write(event, **{"t": update["t"], "step": prepared.step, **fields})
+            if event == "learner/lr":
+                self.on_rate(prepared.step, fields["value"])
         self._journal.write("reduce/update", **update)
         record = StepRecord(step=prepared.step, skipped=bool(update["reason"]))
         if record.skipped:

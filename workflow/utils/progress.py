@@ -10,6 +10,8 @@ import rich.progress
 from rich.console import Console
 from rich.markup import escape
 
+from workflow.utils.commands import spelled
+
 REFRESH_S = 0.2
 LINE_S = 5.0  # interval between progress lines without a terminal
 
@@ -18,7 +20,7 @@ class Progress:
     """A context manager that shows a progress line while its body runs."""
 
     def __init__(self, *, plain: bool) -> None:
-        self._console = Console()
+        self._console = Console(force_jupyter=False)
         self._live = self._console.is_terminal and not plain
         self._bar = rich.progress.Progress(
             rich.progress.SpinnerColumn(),
@@ -32,7 +34,7 @@ class Progress:
 
     def print(self, text: str) -> None:
         """Print a permanent line."""
-        self._console.print(escape(text), soft_wrap=True, highlight=False)
+        self._console.print(escape(spelled(text)), soft_wrap=True, highlight=False)
         sys.stdout.flush()
 
     def turn(self, describe: Callable[[], str]) -> None:

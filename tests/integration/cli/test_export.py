@@ -165,7 +165,5 @@ def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
 def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path, capsys):
     finished, _ = trained
     assert main(["export", str(finished.folder), "--out", str(tmp_path / "m")]) == 0
-    printed = re.search(
-        r"normalised validation loss in torch +(\S+) +(\S+)", capsys.readouterr().out
-    ).groups()
+    printed = re.search(r"validation loss in torch +(\S+) +(\S+)", capsys.readouterr().out).groups()
     assert [*map(float, printed)] == pytest.approx([finished.summary["loss_last"]] * 2, rel=1e-3)

@@ -340,7 +340,7 @@ def test_an_intact_checkpoint_is_not_given_up_for_an_earlier_damaged_one(stopped
     shutil.copy(file, tmp_path / "own").replace(file)  # the later checkpoint may link to it
     flip(file, offset)
     before = contents(stopped)
-    with pytest.raises(CheckpointError, match="--out"):
+    with pytest.raises(CheckpointError, match="Add `out`"):
         billow.resume(old, "limits.max_steps=6", inline=True)
     summary = billow.resume(old, "limits.max_steps=6", inline=True, out=tmp_path / "new").summary
     assert (summary["training_steps"], summary["damaged_frames"]) == (6, 1)

@@ -16,6 +16,7 @@ import billow
 from tests.integration.research.test_callbacks import pictures, with_callbacks
 from tests.support.pages import page, write_run
 from tests.support.runs import run_in
+from tests.support.studies import study
 from tests.support.telemetry import Cluster, delayed
 from workflow.monitor.thumbnails import decode_thumbnail, encode_thumbnail
 from workflow.state.journal import Journal, read_journal
@@ -133,6 +134,32 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         assert tab.locator("img, #reducer:visible").count() == 0
         assert "torch.nn:Conv2d" in tab.inner_text("#config")
     assert tab.said == []
+
+
+def test_studies_show_validation_first_and_the_error_against_a_parameter(tab, tmp_path):
+    first, *others = (
+        billow.run(
+            study(),
+            "validation={every: 2, evaluate_every: 5}",
+            change,
+            out=tmp_path / name,
+            inline=True,
+        ).folder
+        for name, change in [("a", "seed=0"), ("b", "learners.optimizer.lr=0.01"), ("c", "seed=1")]
+    )
+    with page(first, others=others) as url:
+        tab.goto(url)
+        tab.get_by_text("different validation sets").wait_for()
+        tab.get_by_text("c: persistence (baseline)").wait_for()
+        shown = tab.locator("#learning figure").first.locator(".u-series:not(.u-off) .u-label")
+        shown.first.wait_for()
+        assert sorted(shown.all_inner_texts()[1:]) == [f"{name}: validation" for name in "abc"]
+        assert tab.get_by_text("persistence (baseline)").count() == 2
+        tab.goto(f"{url}?run=0")
+        figure = tab.locator("#ensemble figure", has_text="Error against speed")
+        figure.locator("canvas").wait_for()
+        assert "4 members" in figure.inner_text()
+        assert not tab.said
 
 
 def test_runs_are_sorted_selected_and_opened(tab, tmp_path):

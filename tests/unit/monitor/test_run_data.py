@@ -137,7 +137,7 @@ def test_a_killed_run_is_lost_and_has_all_but_its_last_line(tmp_path):
     assert len(run.learner.loss) >= len(under_way.learner.loss) > 100
     assert run.learner.loss.step.tolist() == list(range(len(run.learner.loss)))
     assert "lost" in repr(run)
-    assert ".learner.loss" in repr(run)
+    assert "tables: learner" in repr(run)
 
 
 def test_a_broken_line_is_passed_over_and_counted(journal, tmp_path):

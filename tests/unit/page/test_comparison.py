@@ -99,11 +99,11 @@ def test_every_kind_of_run_has_a_printed_row(tmp_path, capsys):
     assert main(["watch", str(tmp_path), "--once"]) == 0
     _, *rows, damaged, missing = (" ".join(x.split()) for x in capsys.readouterr().out.splitlines())
     assert rows == [
-        "a ended 30 0.25 20 0.375 learners.optimizer.lr=0.1",
-        "b failed 0 - - - learners.optimizer.lr=0.2",
-        "c running 10 2 10 2 learners.optimizer.lr=?[2J",
-        "d ended 10 1 10 1",
-        "e unreadable - - - - learners.optimizer.lr=0.3",
+        "a ended 30 0.25 20 0.375 - - learners.optimizer.lr=0.1",
+        "b failed 0 - - - - - learners.optimizer.lr=0.2",
+        "c running 10 2 10 2 - - learners.optimizer.lr=?[2J",
+        "d ended 10 1 10 1 - -",
+        "e unreadable - - - - - - learners.optimizer.lr=0.3",
     ]
     assert damaged.startswith("d: summary.json is damaged. config.yaml, line 1")
     assert missing == "e: The journal is missing."

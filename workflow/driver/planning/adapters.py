@@ -8,7 +8,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from workflow import plugins, ragged
+from workflow import plugins, ragged, saved_objects
 from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
@@ -18,6 +18,7 @@ from workflow.ingest import chain as chains
 from workflow.model_abilities import wants_context
 from workflow.protocols import Transform
 from workflow.transform_abilities import AdaptsToRanges, augments, supports
+from workflow.utils.commands import FROM_PYTHON
 
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"
@@ -30,10 +31,14 @@ def refuse_bare_network(spec: PlugIn) -> None:
     is_network = inspect.isfunction(target) or hasattr(target, "forward")
     if is_network and not hasattr(target, "needs"):
         network = ", ".join(f"{key}: {json.dumps(value)}" for key, value in spec.items())
+        example = f'model: {{use: "learners.supervised:Supervised", network: {{{network}}}}}'
+        name = spec["use"]
+        if saved_objects.is_saved(name) or FROM_PYTHON.get():
+            name = name.partition(":")[2]
+            example = '"model": {"use": "learners.supervised:Supervised", "network": network}'
         raise ConfigError(
-            f"learners.model: '{spec['use']}' is a network, but a model also has a loss. Give it "
-            "to Supervised as learners.model.network:\n"
-            f'  model: {{use: "learners.supervised:Supervised", network: {{{network}}}}}'
+            f"learners.model: '{name}' is a network, but a model also has a loss. Give it to "
+            f"Supervised as learners.model.network:\n  {example}"
         )
 
 

@@ -10,6 +10,7 @@ import inspect
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,8 @@ from workflow.driver.planning.chain_defaults import (
     with_source_defaults,
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained
+from workflow.driver.planning.run_length import RunLength, estimate_length
+from workflow.driver.planning.schedule_length import with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
     InPlaceLearner,
@@ -48,6 +51,7 @@ from workflow.driver.plugin_abilities import (
     HasLag,
 )
 from workflow.ensemble.checks import first_member
+from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
@@ -63,7 +67,6 @@ from workflow.protocols import (
     Weighing,
 )
 from workflow.state.plugin_code import describe_code
-from workflow.streams.generator import build_producer
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
 from workflow.transform_abilities import Sampler
@@ -123,6 +126,7 @@ class Plan:
     code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
     contract: DataContract | None = None  # of the run that is resumed
     rules: int = RULES_VERSION  # under which the run began
+    length: RunLength = field(default_factory=RunLength)
 
     @property
     def cut(self) -> Callable[[Sample], Sample] | None:
@@ -220,7 +224,7 @@ def _plan(config: Config) -> Plan:
     if source.ensemble is not None:
         producer = first_member(config)
     elif source.producer is not None:
-        producer = build_producer(source.producer)
+        producer = single_producer(config)
     chain = build_chain(config, lambda: infer_source_schema(config, producer).records)
     config = with_chain_defaults(config, chain)
     model = build_model(config, chain)
@@ -255,6 +259,7 @@ def _plan(config: Config) -> Plan:
     rule = _rule(config.reducer.rule)
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
+    config, length = with_schedule_length(config, partial(estimate_length, config, chain, schema))
     optimizer = _optimizer(config, gradients)
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))
@@ -299,6 +304,7 @@ def _plan(config: Config) -> Plan:
             config.learners.model, [config.transforms.chain, config.transforms.normaliser]
         ),
         sampler=sampler,
+        length=length,
     )
 
 

@@ -39,6 +39,7 @@ class SourceSchema:
     boxes: int | None = None  # of an iteration
     iterations: int | None = None
     file_bytes: int | None = None  # of the largest iteration, if the source consists of files
+    members: int = 0  # the simulations in these files, if there are several
 
 
 def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
@@ -91,6 +92,7 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
         boxes=source.tile_count or main.boxes,
         iterations=len(main.iterations) if main.finished else None,
         file_bytes=main.iteration_bytes,
+        members=main.members,
     )
     records = {*main.records, *main.occasional}
     for name, secondary in source.secondary_streams.items():

@@ -23,6 +23,7 @@ from types import FrameType
 from workflow import streams
 from workflow.config.loader import Config, read_config
 from workflow.ensemble.history import write_published
+from workflow.ensemble.members import single_producer
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import WARNINGS
@@ -30,7 +31,6 @@ from workflow.protocols import StreamWriter
 from workflow.runtime.executor import describe_process
 from workflow.source_abilities import HasRanks, close_iterations
 from workflow.state.journal import Journal
-from workflow.streams.generator import build_producer
 from workflow.transform_abilities import supports
 from workflow.types import Hosting
 from workflow.utils.tracebacks import print_fatal_error
@@ -70,8 +70,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
     config = read_config(options.folder / "config.yaml")
     if config.source.ensemble is not None:
         return _merge(config, options, journal)
-    assert config.source.producer is not None
-    producer = build_producer(config.source.producer)
+    producer = single_producer(config)
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
     journal.write("producer/load", epoch=options.epoch)  # may compile for a minute, once
     frames = next(iterations, None)  # ranks start before the stream has threads of its own

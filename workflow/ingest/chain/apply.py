@@ -217,10 +217,10 @@ def _fingerprint(chain: Sequence[Transform], frame: Frame) -> int:
     numbers: dict[str, float] = {}  # that reach the model
     for stage in chain:
         if supports(stage, abilities.NamesParameters):
-            numbers |= frame.parameters
+            (names,) = abilities.parameter_names([stage])
+            numbers |= {n: v for n, v in frame.parameters.items() if names is None or n in names}
             numbers |= {"": frame.time_s} if getattr(stage, "time", False) else {}
-    given = {f":{name}": np.array(value, np.float32) for name, value in numbers.items()}
-    return fingerprints.fingerprint({**frame.arrays, **given}, static)
+    return fingerprints.fingerprint(frame.arrays, static, [numbers[n] for n in sorted(numbers)])
 
 
 def _apply_stages(
@@ -347,6 +347,7 @@ def _to_sample(
         member=original.member,
         masked=masked,
         fingerprint=fingerprint,
+        parameters=result.parameters,
     )
 
 

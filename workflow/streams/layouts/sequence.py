@@ -55,6 +55,11 @@ class OutputSequence:
         """Whether any store so far had an output."""
         return bool(self._count or self._waiting)
 
+    @property
+    def members(self) -> int:
+        """The number of trajectories so far, if there are several."""
+        return self._first_member + self._members if self._has_members else 0
+
     def load(
         self,
         store: Store,

@@ -90,6 +90,9 @@ class ArrayFileReader(StepReader):
         names_file = str(self._file) in str(error)
         return IterationSkipped(str(error) if names_file else f"{self._file}: {error}")
 
+    def count_members(self) -> int:
+        return self._sequence.members
+
     def skip_alike(self) -> list[int]:
         """Move past the other outputs in the current arrays, and return their iteration numbers."""
         return [] if self._sequence.layout.placeholders - {"trajectory"} else self._sequence.skip()

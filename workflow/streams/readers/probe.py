@@ -35,6 +35,7 @@ class RecordingInfo:
     iteration_bytes: int  # of the largest iteration
     occasional: tuple[str, ...] = ()  # records that only some iterations have
     skipped: tuple[str, ...] = ()  # why each unusable iteration or file was left out
+    members: int = 0  # simulations, if it has several
 
 
 def describe(
@@ -68,6 +69,7 @@ class RecordingScan:
         self._skipped: list[str] = []
         self._iterations: list[int] = []
         self._boxes = 0
+        self._members = 0
         self._iteration_bytes = 0
 
     def advance(self) -> int | None:
@@ -101,6 +103,8 @@ class RecordingScan:
             self._series = _merge_series(self._series, series, self._varied)
             self._always &= records
         self._ever |= records
+        if iteration.member is not None:
+            self._members = max(self._members, iteration.member.index + 1)
         self._boxes = max(self._boxes, len(iteration.boxes))
         self._iteration_bytes = max(self._iteration_bytes, iteration.size())
         self._iterations.append(iteration.iteration)
@@ -121,6 +125,7 @@ class RecordingScan:
             iteration_bytes=self._iteration_bytes,
             occasional=tuple(sorted(self._ever - self._always)),
             skipped=tuple(self._skipped),
+            members=max(self._members, self._reader.count_members()),
         )
 
     def close(self) -> None:

@@ -97,6 +97,10 @@ class StepReader(abc.ABC):
         self._stats["last_iteration"] = float(found.number)
         return self._held
 
+    def count_members(self) -> int:
+        """Return how many simulations the files so far declare, if there are several."""
+        return 0
+
     def skip_alike(self) -> list[int]:
         """Move past iterations known to have the last one's structure, and return their numbers."""
         return []

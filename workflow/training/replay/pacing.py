@@ -148,15 +148,22 @@ def make_pacing(config: Config) -> Pacing:
     )
 
 
+def expected_steps(config: Config, samples: int) -> int:
+    """Return the steps for this many samples, if they are spread evenly over the shards."""
+    pacing = make_pacing(config)
+    first = config.parts * pacing.first_samples  # the sample after which every shard has enough
+    if samples < first:
+        return 0
+    rate = pacing.batches_per_sample or pacing.most
+    return int((samples - first + 1) * rate / config.parts) + config.limits.steps_after_end
+
+
 def check_pacing(config: Config, samples: int) -> None:
     """Raise ConfigError if this many samples are too few for one training step."""
-    pacing = make_pacing(config)
-    # With samples spread evenly, this one is the first after which every shard has enough.
-    first = config.parts * pacing.first_samples
-    rate = pacing.batches_per_sample or pacing.most
-    steps = (samples - first + 1) * rate / config.parts
-    if samples >= first and (steps >= 1 or config.limits.steps_after_end):
+    if expected_steps(config, samples):
         return
+    pacing = make_pacing(config)
+    rate = pacing.batches_per_sample or pacing.most
     raise ConfigError(
         f"replay: the run would take no training step. The source provides at most {samples} "
         f"training samples; each of the {config.parts} shards needs {pacing.first_samples} to "

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow import member_scores
 from workflow.cell_weights import CellWeights
 from workflow.model_abilities import (
     Draws,
@@ -95,7 +96,8 @@ def make_comparison(
         return None
     boxes = [sample.box for sample in chosen]
     frames = frames if target == TARGET else 0
-    return Regression(*common, target, frames, boxes, weights or CellWeights())
+    origins = [*map(member_scores.Origin.of, chosen)]
+    return Regression(*common, target, frames, boxes, weights or CellWeights(), origins)
 
 
 def _choose(
@@ -200,4 +202,8 @@ class BaselineMonitor:
         """Journal the result of a request."""
         self.latest = None if result is None else asdict(result)
         if self.latest is not None:
+            members = self.latest.pop("members")
             self._journal.write(EVENT, step=step, **self.latest)
+            if member_scores.varied_parameters(member["parameters"] for member in members):
+                metric = self.latest["metric"]
+                self._journal.write(member_scores.EVENT, step=step, metric=metric, members=members)

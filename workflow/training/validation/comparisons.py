@@ -32,6 +32,7 @@ class BaselineScores:
         floor: The error that sampling noise alone would cause, if there is any.
         beaten_by: The baselines that are better than the model.
         samples: The number of samples that were scored.
+        members: See `workflow.member_scores.by_member`. They have an event of their own.
     """
 
     metric: str
@@ -40,6 +41,7 @@ class BaselineScores:
     floor: float | None
     beaten_by: list[str]
     samples: int
+    members: Sequence[Mapping[str, Any]] = ()
 
     def including(self, baselines: Mapping[str, float]) -> BaselineScores:
         """Return the scores with further baselines."""

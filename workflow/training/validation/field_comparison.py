@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
@@ -14,6 +14,7 @@ import numpy as np
 from workflow.cell_weights import CellWeights
 from workflow.context_arrays import without_context
 from workflow.field_scores import TrueField, draws_differ, levels_differ
+from workflow.member_scores import Origin, by_member
 from workflow.stored import fetched
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
 from workflow.training.validation.scoring import Arrays
@@ -37,6 +38,7 @@ class Regression(Comparison):
         frames: The number of its earlier states at the start of the input.
         boxes: Those of the samples.
         weights: How their cells count.
+        origins: Those of the samples.
     """
 
     method = "predict"
@@ -44,6 +46,7 @@ class Regression(Comparison):
     frames: int
     boxes: Sequence[Box]
     weights: CellWeights
+    origins: Sequence[Origin] = ()
 
     @np.errstate(all="ignore")  # a prediction may not be finite
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
@@ -78,7 +81,14 @@ class Regression(Comparison):
         if how := self.weights.describe(cells):
             metric += f" ({how})"
         samples = int(defined.any(axis=1).sum())
-        return scores_of(metric, errors.pop(MODEL), errors, samples=samples)
+        scores = scores_of(metric, errors.pop(MODEL), errors, samples=samples)
+        return replace(scores, members=self._by_member(relative))
+
+    def _by_member(self, errors: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Group the errors, each of which has one entry per sample."""
+        shown = {n: e for n, e in errors.items() if n != "mean" and len(e) == len(self.origins)}
+        places = enumerate(self.origins)
+        return by_member((origin, {n: e[i] for n, e in shown.items()}) for i, origin in places)
 
     def _of_uniform_targets(self, means: dict[str, list[Array]]) -> BaselineScores | None:
         if len(means["truth"]) < 2:
@@ -91,7 +101,11 @@ class Regression(Comparison):
             name: float(np.sqrt(np.square(guess - truth).mean(where=valid)))
             for name, guess in guesses.items()
         }
-        return scores_of(f"RMSE of {self.target}", errors.pop(MODEL), errors, samples=len(truth))
+        scores = scores_of(f"RMSE of {self.target}", errors.pop(MODEL), errors, samples=len(truth))
+        members = self._by_member({n: np.square(guess - truth) for n, guess in guesses.items()})
+        for member in members:
+            member["errors"] = {name: square**0.5 for name, square in member["errors"].items()}
+        return replace(scores, members=members)
 
     def _step(self, index: int) -> Arrays:
         return fetched(single_step(without_context(self.samples[index]), self.history))

@@ -20,7 +20,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.contracts import ContractCheck, takes_other_parameters
 from workflow.ingest.offline import find_recordings
 from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.unseen_data import is_config, load_source, read_simulations
+from workflow.ingest.unseen_data import Data, is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.types import Member, Sample
@@ -34,11 +34,18 @@ STREAM = "validation"
 
 def check_paths(config: Config) -> None:
     """Raise ConfigError if a file of the set is missing, or a config invalid. Nothing is read."""
-    for path in map(Path, config.validation.data):
+    for data in _data_of(config):
         try:
-            (load_source if is_config(path) else find_recordings)(path)
+            if isinstance(data, Path) and not is_config(data):
+                find_recordings(data)
+            else:
+                load_source(data)
         except ConfigError as e:
             raise ConfigError(f"{KEY}: {e}") from e
+
+
+def _data_of(config: Config) -> list[Data]:
+    return [Path(one) if isinstance(one, str) else one for one in config.validation.data]
 
 
 class FixedSet:
@@ -100,7 +107,7 @@ class FixedSet:
         Raises:
             ConfigError: Its order was not the only difference.
         """
-        training = replace(training, step=step.known if step else None)
+        training = replace(training, step=step.known if step else None, ranges={})
         if all(self._fits(training, step, own, check) for own, check in self._contracts):
             return False
         self._read_all(training)
@@ -122,7 +129,7 @@ class FixedSet:
         return not may_be_rolled and not check.judge(found)
 
     def _read(self, contract: DataContract | None) -> Iterator[Sample]:
-        paths = [Path(path) for path in self._config.validation.data]
+        paths = _data_of(self._config)
         if Path(self._config.source.contact or "") in paths and contract is None:
             log.warning("%s names the training data.", KEY)
         for series in read_simulations(paths, self._chain, self._config, STREAM, contract=contract):

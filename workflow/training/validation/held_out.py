@@ -234,7 +234,8 @@ class HeldOutWindows:
         """Return a request for the losses on all windows, oldest first.
 
         `max_samples` is the budget for all windows together. The same samples are selected on
-        every call. With `by_window`, each window's loss is also taken on its own scale.
+        every call. With `by_window`, each window's loss is also taken on its own scale,
+        and in the units of training.
         """
         normalisation = (self._normaliser, dict(moments))
         per_window = self._share(max_samples)
@@ -245,6 +246,7 @@ class HeldOutWindows:
         for i, window in enumerate(self._windows):
             own_units = each[i] if by_window and units and len(each) > 1 else None
             scoring = Scoring(batch_size=self.batch_size, units=units, window_units=own_units)
+            scoring.as_trained = {} if by_window else None
             samples = window.select(per_window)
             size = self._part_size(samples[0])
             is_whole = len(samples) <= size and not self.by_reference
@@ -259,6 +261,11 @@ class HeldOutWindows:
         sample_bytes = sum(array.nbytes for array in sample.arrays.values())
         most = min(self._gathered, max(1, PART_BYTES // max(1, sample_bytes)))
         return most // self.batch_size * self.batch_size or most
+
+    def members(self) -> dict[str, int]:
+        """Return the ensemble member of each window that has one, by the window's name."""
+        found = ((window.name, window.samples[0].member) for window in self._windows)
+        return {name: member.index for name, member in found if member and not self.is_fixed}
 
     def newest(self) -> HeldOutWindow:
         """Return the newest window."""
@@ -284,6 +291,7 @@ class HeldOutWindows:
             "turns": [window.turn for window in self._windows],
             "boxes": [_place(sample.box) for sample in samples],
             "fingerprints": [sample.fingerprint for sample in samples],
+            "parameters": [{n: float(v) for n, v in s.parameters.items()} for s in samples],
         }
         return {
             **{f"data/{name}": array for name, array in self._raw(samples).items()},
@@ -312,6 +320,8 @@ class HeldOutWindows:
                 samples = [_placed(*pair) for pair in zip(samples, places["boxes"], strict=True)]
                 for i, known in enumerate(places.get("fingerprints", ())):
                     samples[i] = replace(samples[i], fingerprint=known)
+                for i, known in enumerate(places.get("parameters", ())):
+                    samples[i] = replace(samples[i], parameters=known)
             ends = np.cumsum(sizes, dtype=int)
             windows = [
                 HeldOutWindow(tuple(samples[end - size : end]), turn)

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
+from workflow.member_scores import Origin
 from workflow.model_abilities import (
     ModelAttributes,
     NamesChannels,
@@ -71,6 +72,7 @@ class FieldPreview(Deferred):
     normalisation: Normalisation
     history: int
     fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
+    label: str = ""
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         predicted = method(self.normalisation.gather([self.sample], self.history))
@@ -85,7 +87,9 @@ class FieldPreview(Deferred):
                 pictures = field_previews(truth, output, records=records)
             except (ValueError, DataError) as e:  # such as a mean and a variance per channel
                 return Pictures(events, problem=f"'{name}': {e}")
-            events += [{"window": self.window, **picture} for picture in pictures]
+            events += [
+                {"window": self.window, "label": self.label, **picture} for picture in pictures
+            ]
         return Pictures(events)
 
 
@@ -179,11 +183,15 @@ class Previews:
         now = time.monotonic()
         self._due_at = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began_at))
         window = windows.newest()
-        samples = [sample.arrays for sample in window.select(EVALUATION_SAMPLES)]
+        chosen = window.select(EVALUATION_SAMPLES)
+        samples = [sample.arrays for sample in chosen]
         if not self._fields:
             mapped = _mapped_samples(windows.samples()) if self._has_clouds else ()
             return ParticlePreview(window.name, samples, normalisation, windows.history, mapped)
-        return FieldPreview(window.name, samples[0], normalisation, windows.history, self._fields)
+        label = str(Origin.of(chosen[0]))
+        return FieldPreview(
+            window.name, samples[0], normalisation, windows.history, self._fields, label
+        )
 
     def record(self, step: int, pictures: Pictures) -> None:
         """Journal the result of a request."""

@@ -8,6 +8,7 @@ Learner plug-ins therefore see only arrays. The other requests are in `baselines
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
@@ -74,12 +75,14 @@ class WindowLosses:
         busy_s: The time that the learner took.
         own_scale: The total loss of each on the scale of its own window. It is empty if the losses
             are in the units of the model's statistics instead of those of the validation samples.
+        as_trained: The terms of each in the units of the training loss, if those differ.
     """
 
     terms: Mapping[str, Mapping[str, float]]
     samples: Mapping[str, int]
     busy_s: float
     own_scale: Mapping[str, float] = field(default_factory=dict)
+    as_trained: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     @classmethod
     def join(cls, results: Sequence[WindowLosses]) -> WindowLosses:
@@ -92,7 +95,10 @@ class WindowLosses:
             samples.update(result.samples)
             own_scale.update(result.own_scale)
         busy_s = max(result.busy_s for result in results)
-        return cls(terms=terms, samples=samples, busy_s=busy_s, own_scale=own_scale)
+        trained = {part: own for result in results for part, own in result.as_trained.items()}
+        return cls(
+            terms=terms, samples=samples, busy_s=busy_s, own_scale=own_scale, as_trained=trained
+        )
 
     @property
     def count(self) -> int:
@@ -104,6 +110,14 @@ class WindowLosses:
         names = next(iter(self.terms.values()))
         by_term = {name: {part: own[name] for part, own in self.terms.items()} for name in names}
         return {name: self._mean(values, list(values)) for name, values in by_term.items()}
+
+    def training_factors(self) -> Terms:
+        """Return what takes each term of the training loss to the scale of these losses."""
+        if self.as_trained.keys() != self.terms.keys():
+            return {}
+        own, trained = self.mean(), replace(self, terms=self.as_trained).mean()
+        factors = {n: own[n] / value for n, value in trained.items() if n in own and value > 0}
+        return {name: factor for name, factor in factors.items() if 0 < factor < math.inf}
 
     def totals_by_window(self) -> dict[str, float]:
         """Return the total loss of each whole window."""
@@ -174,6 +188,7 @@ class LossRequest(Deferred):
             samples=result["rows"],
             busy_s=result["busy_s"],
             own_scale=own_scale,
+            as_trained={name: s.as_trained for name, s in scorings.items() if s.as_trained},
         )
 
     def _scorings_of(self, names: Iterable[str]) -> dict[str, Scoring]:

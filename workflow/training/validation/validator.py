@@ -7,6 +7,7 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
@@ -16,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from workflow.config.schema import ValidationConfig
-from workflow.fingerprints import TRAINED, TrainedFrames, overlap_warning
+from workflow.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, overlap_warning
 from workflow.model_abilities import DividesWindows, supports
 from workflow.protocols import Normaliser
 from workflow.ragged import collates
@@ -38,6 +39,7 @@ from workflow.training.validation.previews import Previews
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
 from workflow.transform_abilities import HasScale
 from workflow.types import Array, Sample
+from workflow.windows.steps import TARGET
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
 # Ray sends an argument up to this size with its call. Storing it would double the driver's work.
@@ -192,10 +194,17 @@ class Validator:
         return supports(self._normaliser, HasScale) and not self.have_drifted(earlier, later)
 
     def sample_set(self) -> int:
-        """Return a number that identifies the validation samples."""
-        samples = self.windows.samples()
-        places = [(s.member and s.member.index, s.time_s, s.box.index) for s in samples]
-        return zlib.crc32(repr(places).encode())
+        """Return a number that identifies the validation samples, also between runs."""
+        marks = [
+            (
+                s.fingerprint & OF_ARRAYS,
+                s.time_s,
+                s.box.index,
+                math.prod(np.shape(s.arrays.get(TARGET, 0))),
+            )
+            for s in self.windows.samples()
+        ]
+        return zlib.crc32(np.array(marks, np.float64).tobytes())
 
     def periodic_request(
         self, moments: Mapping[str, Array], *, by_window: bool = False
@@ -261,12 +270,12 @@ class Validator:
             return {}
         if "first" not in results or "last" not in results:
             return {}
+        if "pass" in results:
+            self._recorder(step, moments)(results["pass"], results["last"])
         self.baselines.conclude(step, comparison, results.get("scores"))
         if "preview" in results:
             self._previews.record(step, results["preview"])
         self._record_rollout(step, results.get("rollout"))
-        if "pass" in results:
-            self._recorder(step, moments)(results["pass"])
         self._scored = results["last"].count
         return {"first": results["first"].mean(), "last": results["last"].mean()}
 
@@ -292,7 +301,7 @@ class Validator:
         if errors is not None:
             self._journal.write(rollouts.EVENT, step=step, **asdict(errors))
 
-    def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[[WindowLosses], None]:
+    def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[..., None]:
         """Check the samples of a pass that starts now, and return what journals its result."""
         samples = self.windows.samples()
         repeated = self.trained.count(sample.fingerprint for sample in samples)
@@ -302,9 +311,17 @@ class Validator:
         return partial(self._record, step, moments, self.sample_set())
 
     def _record(
-        self, step: int, moments: Mapping[str, Array], sample_set: int, losses: WindowLosses
+        self,
+        step: int,
+        moments: Mapping[str, Array],
+        sample_set: int,
+        losses: WindowLosses,
+        final: WindowLosses | None = None,
     ) -> None:
-        """Journal a completed pass. `sample_set` identifies the validation samples at its start."""
+        """Journal a completed pass. `sample_set` identifies the validation samples at its start.
+
+        The curve ends with the `final` losses, which are on all samples.
+        """
         self.has_scale = bool(losses.own_scale)
         self._unit_moments = self._unit_moments or moments
         if (
@@ -315,7 +332,7 @@ class Validator:
             self._units += 1
             self._unit_moments = moments
             self.matrix = ForgettingMatrix()  # its rows are in the earlier units
-        terms = losses.mean()
+        terms = (final or losses).mean()
         by_window = losses.totals_by_window()
         self.matrix.add(step, by_window)
         self.busy_s += losses.busy_s
@@ -325,11 +342,18 @@ class Validator:
             step=step,
             value=terms["total"],
             terms=terms,
-            samples=losses.count,
+            samples=(final or losses).count,
             sample_set=sample_set,
             units=self._units,
+            training_factors=losses.training_factors(),
         )
-        self._journal.write("forgetting/loss", step=step, terms=by_window, busy_s=losses.busy_s)
+        self._journal.write(
+            "forgetting/loss",
+            step=step,
+            terms=by_window,
+            busy_s=losses.busy_s,
+            members=self.windows.members(),
+        )
         transfer = self.matrix.backward_transfer()
         if transfer is not None:
             self._journal.write("forgetting/backward_transfer", step=step, value=transfer)
