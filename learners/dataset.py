@@ -22,6 +22,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from learners.data.inputs import VALID
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
 from workflow.protocols import Normaliser
+from workflow.ragged import is_ragged
 from workflow.types import Array, Key
 from workflow.utils.messages import Arrays, Channel
 
@@ -309,6 +310,11 @@ class StreamDataset(IterableDataset[TensorBatch]):
                 yield self._batch(reply)
 
     def _batch(self, reply: Mapping[str, Any]) -> TensorBatch:
+        if is_ragged(reply["arrays"]):
+            raise DataError(
+                "The meshes differ in size, so they cannot be one batch. Set replay.batch_size=1, "
+                "and validate on data of your own."
+            )
         convert = torch.tensor if reply is self._final else torch.from_numpy  # that is used again
         tensors = {name: convert(array) for name, array in reply["arrays"].items()}
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}

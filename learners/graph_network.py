@@ -21,15 +21,17 @@ class GraphNetwork(nn.Module):
 
     Args:
         channels: Channels of one frame, and of the output.
-        history: Frames at the start of the input.
+        history: Frames at the start of the input. With 0, there is nothing to correct.
         extra_channels: Input channels after the frames.
         dimensions: Axes of the positions.
         width: Features per node and per message.
         layers: Rounds of message passing.
+        pooled: Return the mean over the nodes, (batch, channels), for numbers such as a drag.
     """
 
     adds_input = True  # `Supervised` adds it instead if it predicts the change
     _dimensions: int | None = None  # unknown in a module that an older version pickled
+    _pooled = False
 
     def __init__(
         self,
@@ -40,11 +42,18 @@ class GraphNetwork(nn.Module):
         dimensions: int = 3,
         width: int = 32,
         layers: int = LAYERS,
+        pooled: bool = False,
     ) -> None:
         super().__init__()
-        if min(channels, history, dimensions, width, layers) < 1 or extra_channels < 0:
+        if (
+            min(channels, history + extra_channels, dimensions, width, layers) < 1
+            or min(history, extra_channels) < 0
+        ):
             raise ConfigError("GraphNetwork needs positive sizes, and no negative extra_channels.")
         self._dimensions = dimensions
+        self._pooled = pooled
+        if not history:
+            self.adds_input = False
         self._latest = slice((history - 1) * channels, history * channels)
         self.first = nn.Linear(history * channels + extra_channels, width)
         self.messages = nn.ModuleList(_mlp(width + dimensions + 1, width) for _ in range(layers))
@@ -74,6 +83,8 @@ class GraphNetwork(nn.Module):
         else:
             samples = zip(values.mT, positions.mT, edges, strict=True)
             correction = torch.stack([self._in_chunks(*sample, chunk).T for sample in samples])
+        if self._pooled:
+            return correction.mean(dim=-1)
         return values[:, self._latest] + correction if self.adds_input else correction
 
     def _check_sizes(self, values: Tensor, positions: Tensor) -> None:

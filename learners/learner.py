@@ -233,7 +233,7 @@ class TorchLearner(ValidatingReplica):
         self._check_side_effects(changed_buffers, unused)
         return losses, out
 
-    def _inputs(self, batch: Batch) -> dict[str, Tensor]:
+    def _inputs(self, batch: Batch) -> Any:
         """Return a micro-batch as tensors, using any copies that are already on the GPU."""
         arrays = batch.arrays
         if self._attack is not None:

@@ -252,6 +252,10 @@ def read_numbers(tensors: Sequence[Tensor]) -> list[float]:
     return [t.item() if t.is_cpu else next(values) for t in tensors]
 
 
+class Graphs(list[dict[str, Tensor]]):
+    """The graphs of a batch, if they differ in size. Each is a batch of one."""
+
+
 def model_tensors(
     model: Model,
     arrays: Mapping[str, Array],
@@ -260,11 +264,15 @@ def model_tensors(
     device: torch.device,
     step: int,
     copies: dict[str, DeviceCopy] | None = None,
-) -> dict[str, Tensor]:
+) -> Any:
     """Return a normalised batch as a model's input; raise DataError if an array is invalid."""
+    if ragged.is_ragged(arrays) and ragged.collates(model):
+        return collated(model, ragged.split(arrays), where=where, device=device)
     if ragged.is_ragged(arrays):
-        batch: dict[str, Tensor] = collated(model, ragged.split(arrays), where=where, device=device)
-        return batch
+        graphs = ragged.singly(arrays)
+        return Graphs(
+            model_tensors(model, g, where=where, device=device, step=step) for g in graphs
+        )
     return context_tensors(arrays, step) | to_tensors(
         arrays, model.needs(), where=where, device=device, masked=field_names(model), copies=copies
     )
@@ -273,10 +281,13 @@ def model_tensors(
 def loss_terms(
     model: Model,
     network: nn.Module,
-    arrays: Mapping[str, Tensor],
+    arrays: Mapping[str, Tensor] | Graphs,
     generator: torch.Generator | None = None,
 ) -> Mapping[str, Tensor]:
     """Return a model's loss terms; raise ConfigError unless they are scalars with a "total"."""
+    if isinstance(arrays, Graphs):
+        each = [loss_terms(model, network, graph, generator) for graph in arrays]
+        return {name: torch.stack([terms[name] for terms in each]).mean() for name in each[0]}
     try:
         if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
             return _terms_with_context(model, network, arrays, generator)

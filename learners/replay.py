@@ -33,11 +33,12 @@ from workflow import stored
 from workflow.context_arrays import context_of, is_context, with_parameters
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import BatchLoss, Normaliser
-from workflow.ragged import SHAPES, split
+from workflow.ragged import SHAPES, is_ragged, split
 from workflow.recipes import BatchRecipe, RawSamples
 from workflow.stored import LOST
 from workflow.transform_abilities import Sampler
 from workflow.types import Array, Batch, Key, Sample
+from workflow.windows.steps import EDGES
 
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
@@ -229,7 +230,12 @@ class Shard:
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
-            if got != wanted and not self._ragged:
+            if got != wanted and EDGES in self._names and not self._ragged:
+                if self._memory_bytes is not None and not self._by_reference():
+                    raise DataError(
+                        "Meshes of different sizes cannot spill. Remove replay.memory_mb."
+                    )
+            elif got != wanted and not self._ragged:
                 raise DataError(
                     f"{_describe_key(sample.key)}: '{name}' must have shape {wanted} like earlier "
                     f"samples, got {got}. Use Subsample to draw a fixed number of particles from "
@@ -285,7 +291,9 @@ class Shard:
             return ReferenceStore(shapes, ragged=True)
         pieces = stored.pieces_in(example[name] for name in shapes)
         large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
-        if large and (self._memory_bytes is None or any(piece.source.spills for piece in pieces)):
+        has_room = self._memory_bytes is None
+        spills = large and any(piece.source.spills for piece in pieces)
+        if spills or (has_room and (large or EDGES in shapes)):
             return ReferenceStore(shapes)
         slots = self._recent_size + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
@@ -455,10 +463,13 @@ class Shard:
         try:
             now, reservoir, seen, offered = (int(n) for n in state["counts"])
             keys = [Key(*key) for key in json.loads(np.asarray(state["keys"]).tobytes())]
-            names = [n + end for n in self._names for end in ("", SHAPES)[: 1 + self._ragged]]
+            names = [
+                *self._names,
+                *(n + SHAPES for n in self._names if f"data/{n}{SHAPES}" in state),
+            ]
             names += filter(is_context, (name.removeprefix("data/") for name in state))
             data = {name: state[f"data/{name}"] for name in names} if keys else {}
-            joined = split(data) if self._ragged else []
+            joined = split(data) if is_ragged(data) else []
             about = {column: state[f"about/{column}"] for column in COLUMNS}
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(
@@ -467,7 +478,7 @@ class Shard:
                 "Use an earlier checkpoint."
             ) from e
         held = now + reservoir
-        lengths = [len(joined)] if self._ragged else map(len, data.values())
+        lengths = [len(joined)] if joined else map(len, data.values())
         found = {len(keys), *map(len, about.values()), *lengths}
         if found != {held}:
             raise CheckpointError(
@@ -483,6 +494,9 @@ class Shard:
         self._clear()
         slots = [self._free_slot() for _ in range(held)]
         self._store = None
+        if joined:
+            shapes = {name: array.shape for name, array in joined[0].items()}
+            self._store = ReferenceStore(shapes, ragged=self._ragged)
         for i, slot in enumerate(slots):
             arrays = joined[i] if joined else {name: a[i] for name, a in data.items()}
             if self._store is None:

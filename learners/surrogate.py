@@ -36,6 +36,7 @@ from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
 from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
+from learners.inference.boundaries import with_boundaries
 from learners.inference.fill_values import without_fills
 from learners.inference.parameters import ParameterInputs
 from learners.inference.rollout import input_frames, roll_out
@@ -53,6 +54,7 @@ from workflow.compat import canonical_specs
 from workflow.compat.stored_text import keep_stored_text
 from workflow.context_arrays import context_of, statistics, without_context
 from workflow.contract import DataContract
+from workflow.contract.comparison import mean_edge_length, mesh_differences
 from workflow.digests import digest_of, digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.model_abilities import (
@@ -79,7 +81,7 @@ from workflow.utils.commands import billow_command
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import INPUT, TARGET, single_step
+from workflow.windows.steps import EDGES, INPUT, MESH, POSITIONS, TARGET, single_step
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +89,7 @@ FORMAT = "billow surrogate 1"
 CHECKSUM = "checksum 1"  # key of the metadata; earlier releases lack it
 FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
 DEPLOY = "learners.deploy"  # builds on this module, so it is loaded by name where a file needs it
+READ_INPUTS = "workflow.inference.file_inputs:read_inputs"  # likewise; it loads the readers
 OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
@@ -108,6 +111,7 @@ class Surrogate:
         normaliser: The run's normaliser, or None.
         moments: The normaliser's statistics.
         follower: Loads the later checkpoints, if the model came from a run folder.
+        trust: The packages whose transforms may read a file for it.
     """
 
     model: Any
@@ -117,6 +121,7 @@ class Surrogate:
     normaliser: Any
     moments: Mapping[str, Array] = field(repr=False)
     follower: RunFollower | None = field(default=None, repr=False, compare=False)
+    trust: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any:
         """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
@@ -124,7 +129,7 @@ class Surrogate:
         NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Several
         results are a tuple. One dict of arrays gives a dict. For the keywords, see `predict`.
         """
-        if len(inputs) == 1 and isinstance(inputs[0], Mapping):
+        if len(inputs) == 1 and isinstance(inputs[0], Mapping | str | os.PathLike):
             return self.predict(inputs[0], parameters=parameters, time_s=time_s)
         given = (*inputs, *(parameters or {}).values(), time_s)
         if any(isinstance(value, Tensor) for value in given):
@@ -132,7 +137,7 @@ class Surrogate:
             tensors = (torch.as_tensor(value, device=device) for value in inputs)
             return self._module(*tensors, parameters=parameters, time_s=time_s)
         arrays = self.by_name(self._input_names(), inputs, parameters, time_s)
-        first, *others = self._predict_once(arrays).values()
+        first, *others = self.predict(arrays).values()
         return (first, *others) if others else first
 
     def by_name(
@@ -221,7 +226,7 @@ class Surrogate:
 
     def predict(
         self,
-        arrays: Mapping[str, Array],
+        arrays: Any,
         *,
         parameters: Named = None,
         time_s: Any = None,
@@ -232,7 +237,9 @@ class Surrogate:
 
         Args:
             arrays: Inputs of shape (samples, ...), by name. A model with `collate` takes a list of
-                samples instead, each a dict of arrays.
+                samples instead, each a dict of arrays. Graphs of different sizes are lists of
+                arrays, as are their results. A path stands for the last output in that file,
+                and adds the "positions" of a mesh to the result.
             parameters: Those that the model takes, by name: numbers or (samples,). The arrays then
                 lack their channels.
             time_s: Likewise the time of the target, if the model takes it.
@@ -247,12 +254,42 @@ class Surrogate:
             DataError: The model has no `predict`, or an array is missing, unknown or has the wrong
                 shape.
         """
+        again = partial(self.predict, time_s=time_s, seed=seed, draws=draws)
+        if isinstance(arrays, str | os.PathLike):
+            arrays, parameters = self._read(arrays, parameters)
+            nodes = {POSITIONS: arrays[POSITIONS]} if POSITIONS in arrays else {}
+            return again(arrays, parameters=parameters) | nodes
+        if isinstance(arrays, Mapping) and isinstance(arrays.get(EDGES), list):
+            each = [again(graph, parameters=parameters) for graph in ragged.singly(arrays)]
+            results: dict[str, Any] = {name: [one[name][0] for one in each] for name in each[0]}
+            return results
         arrays = self._complete(arrays, parameters, time_s)
+        once = partial(with_boundaries, self._predict_once, self.about, self.contract, arrays)
         with self.seeded(seed):
-            if draws is None:
-                return self._predict_once(arrays)
-            drawn = [self._predict_once(arrays) for _ in _count(draws)]
+            drawn = [once() for _ in _count(1 if draws is None else draws)]
+        self._check_mesh(arrays)
+        if draws is None:
+            return drawn[0]
         return {name: np.stack([one[name] for one in drawn], axis=1) for name in drawn[0]}
+
+    def _read(
+        self, file: str | os.PathLike[str], parameters: Named
+    ) -> tuple[dict[str, Array], Named]:
+        """Return the inputs in a file as a batch of one, and the parameters with the file's own."""
+        with _trusting("The model", self.trust):
+            chain = [plugins.build(spec, "transforms") for spec in self.about["transforms"]]
+        sample = resolve_name(READ_INPUTS)(Path(file).expanduser(), chain, self.about)
+        own = {n: value for n, value in sample.parameters.items() if n in self._parameters.names}
+        inputs = sample.arrays.keys() & self.about["arrays"].keys() - {TARGET}
+        return {name: sample.arrays[name][None] for name in inputs}, {**own, **(parameters or {})}
+
+    def _check_mesh(self, arrays: Any) -> None:
+        """Warn once of a mesh on another scale than those of the training."""
+        if isinstance(arrays, Mapping) and arrays.keys() >= {*MESH} and "_warned" not in vars(self):
+            length = mean_edge_length(arrays[POSITIONS][0], arrays[EDGES][0], roughly=True)
+            for _, text, doubt in mesh_differences(self.contract.edge_length, length):
+                vars(self)["_warned"] = True
+                log.warning("%s. %s", text, doubt)
 
     def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         outputs = self.predict_normalised(arrays)
@@ -260,7 +297,7 @@ class Surrogate:
 
     def rollout(
         self,
-        state: Array,
+        state: Array | str | os.PathLike[str],
         steps: int,
         *,
         given: Array | None = None,
@@ -273,7 +310,8 @@ class Surrogate:
         """Advance a model trained with `NextStep`, feeding it its own output.
 
         Args:
-            state: The initial frames, oldest first: (samples, history x channels, *grid).
+            state: The initial frames, oldest first: (samples, history x channels, *grid). A path
+                stands for the last outputs in that file, with their mesh and given fields.
             steps: Number of model steps.
             given: The fields of `NextStep.given`: (samples, channels, *grid) if they are static, or
                 (samples, steps, channels, *grid) at the end of each step.
@@ -293,6 +331,13 @@ class Surrogate:
         Raises:
             DataError: The model cannot take its own output, or an argument does not fit it.
         """
+        if isinstance(state, str | os.PathLike):
+            mesh, parameters = self._read(state, parameters)
+            if INPUT not in mesh:
+                raise DataError(f"{state} lacks some of the records that the model reads.")
+            end = input_frames(self.about) * len(self.contract.channels([TARGET]))
+            state, fixed = np.split(mesh.pop(INPUT), [end], axis=1)
+            given = fixed if given is None and fixed.size else given
         model, memory = self.recurrent()
         once = partial(
             roll_out,
@@ -621,7 +666,9 @@ def load(
     path = Path(path)
     if path.is_dir():
         return RunFollower(path.absolute(), trust, device).latest()
-    return load_checked(path, trust, verify, device)
+    model = load_checked(path, trust, verify, device)
+    vars(model)["trust"] = plugins.package_names(trust)  # that of an ONNX file cannot be replaced
+    return model
 
 
 class RunFollower:
@@ -650,7 +697,7 @@ class RunFollower:
         with _trusting(self._place, self._trust):
             checkpoint, arrays, about = contents(self._place)
             model = assemble(arrays, about, where=str(checkpoint), device=self._device)
-        return replace(model, follower=self)
+        return replace(model, follower=self, trust=plugins.package_names(self._trust))
 
 
 def _trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContextManager[None]:
@@ -776,15 +823,12 @@ def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
         held = under(HELD_OUT, read_samples(path))
     except CheckpointError:  # its weights can still be exported
         return {}
-    if ragged.is_ragged(held):
+    intact = [sample for sample in ragged.split(held) if is_intact(sample.values())]
+    if not intact or {"use": trusted.RAGGED} in about["transforms"]:
         return {}
-    indices = range(len(next(iter(held.values()), ())))
-    intact = [i for i in indices if is_intact(array[i] for array in held.values())]
-    if not intact:
-        return {}
-    places = np.linspace(0, len(intact) - 1, min(len(intact), EXAMPLES)).round().astype(int)
-    picked = [intact[place] for place in places]
-    samples = [single_step({n: a[i] for n, a in held.items()}, input_frames(about)) for i in picked]
+    alike = [sample for sample in intact if ragged.are_alike([intact[0], sample])]
+    places = np.linspace(0, len(alike) - 1, min(len(alike), EXAMPLES)).round().astype(int)
+    samples = [single_step(alike[place], input_frames(about)) for place in places]
     names = [name for name in (*about["arrays"], *context_of(held)) if name in held]
     return {name: np.stack([sample[name] for sample in samples]) for name in names}
 

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow import stored
+from workflow import ragged, stored
 from workflow.context_arrays import context_of, without_context
 from workflow.errors import ConfigError
 from workflow.protocols import Normaliser, Transform
 from workflow.recipes import RawSamples
 from workflow.transform_abilities import KeepsReferences, RedrawsEvenly, supports
 from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import step_shapes
+from workflow.windows.steps import EDGES, step_shapes
 
 Arrays = Mapping[str, Array]
 ATTEMPTS = 16  # to find a part of a sample that has valid cells
@@ -44,14 +44,12 @@ class Augmenter:
             PayloadLost: A frame was lost with its machine.
         """
         data = without_context(raw)
-        count = len(next(iter(data.values())))
-        samples = [self._drawn({n: a[i] for n, a in data.items()}, rng) for i in range(count)]
-        arrays = {}
-        for name in data:
+        samples = [self._drawn(sample, rng) for sample in ragged.split(data)]
+        for name in () if EDGES in data else data:
             shapes = sorted({sample[name].shape for sample in samples})
             if len(shapes) > 1:
                 raise ConfigError(f"replay.augment must give '{name}' one shape, got {shapes}.")
-            arrays[name] = np.stack([sample[name] for sample in samples])
+        arrays = ragged.combine([*map(stored.fetched, samples)])
         return RawSamples(
             arrays | stored.fetched(context_of(raw)), self._normaliser, moments
         ).gather()

@@ -279,7 +279,7 @@ class NextStep(_FieldStage):
     def _require_fixed_mesh(self, frame: Frame) -> None:
         """All steps of a sample get the positions of its last one."""
         checksum = zlib.crc32(np.ascontiguousarray(frame.arrays[POSITIONS]).data)
-        simulation = frame.stream, frame.member.index if frame.member else None
+        simulation = frame.stream, frame.member and frame.member.index, frame.connectivity
         if self._meshes.setdefault(simulation, checksum) != checksum:
             raise ConfigError(
                 f"The mesh has moved by iteration {frame.iteration}, but NextStep's unroll and "

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,6 +17,7 @@ from transforms.invalid_cells import inspect_fields
 from transforms.neighbourhoods import EDGES, POSITIONS, NeighbourhoodSampler
 from transforms.normalise import Float64, Moments
 from workflow.contract import ArrayMeaning, Channel, DataContract
+from workflow.contract.comparison import mean_edge_length
 from workflow.errors import ConfigError
 from workflow.model_abilities import ModelAttributes
 from workflow.plugins import MAX_REPEATS
@@ -120,16 +123,25 @@ class Graph:
         nodes = frame.particles[self.points]
         if nodes > MAX_NODES:
             raise ConfigError(f"Graph takes at most {MAX_NODES} nodes, got {nodes}.")
-        position, *ends = self.needs()[:3]
-        records = {POSITIONS: meshes.components(frame, [position]), EDGES: ends}
-        dtype = np.float32 if self.seeds else None  # a later conversion would copy the stored mesh
-        made = {
-            name: np.stack([frame.arrays[path] for path in paths], dtype=dtype)
-            for name, paths in records.items()
-        }
+        # A later conversion would copy the stored mesh.
+        made = self._mesh(frame, np.float32 if self.seeds else None)
+        frame = replace(frame, connectivity=1 + zlib.crc32(made[EDGES].data))
         # Summaries are of the whole records, so that prescribed nodes are not reported as invalid.
         frame = inspect_fields(frame, meshes.components(frame, [*self.prescribed]))
         return replace(frame, arrays={**frame.arrays, **made, **self._boundary_values(frame)})
+
+    def _mesh(self, frame: Frame, dtype: Any = None) -> dict[str, Array]:
+        position, *ends = self.needs()[:3]
+        records = {POSITIONS: meshes.components(frame, [position]), EDGES: ends}
+        return {
+            name: np.stack([frame.arrays[path] for path in paths], dtype=dtype)
+            for name, paths in records.items()
+        }
+
+    def edge_length(self, frame: Frame) -> float:
+        with suppress(LookupError, ValueError):  # the chain reports what is wrong with the mesh
+            return mean_edge_length(**self._mesh(frame), roughly=True)
+        return 0.0
 
     def _boundary_values(self, frame: Frame) -> dict[str, Array]:
         """Move the prescribed values out of their records. The records' names give their order."""

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from scipy import sparse
 
-from workflow import stored
+from workflow import ragged, stored
 from workflow.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.contract.comparison import mean_edge_length
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.transform_abilities import HasScale
@@ -90,64 +91,50 @@ class NeighbourhoodSampler:
     ) -> dict[str, Array]:
         """Return the normalised batch for raw arrays (samples, ...), which may be stored.
 
-        Subgraphs are padded with unconnected nodes, and with loops on the last of these. The target
-        is NaN except on the seeds. `SEEDS` and `EDGE_LENGTH` are added.
+        The subgraphs differ in size; see `workflow.ragged`. The target is NaN except on the seeds.
+        `SEEDS` and `EDGE_LENGTH` are added.
 
         Raises:
             ConfigError: An array does not have a value for each node.
             DataError: An edge refers to a node that does not exist.
             PayloadLost: A frame was lost with its machine.
         """
+        return ragged.combine([self._cut(sample, moments, rng) for sample in ragged.split(raw)])
+
+    def _cut(
+        self, raw: Mapping[str, Array], moments: Mapping[str, Array], rng: np.random.Generator
+    ) -> dict[str, Array]:
         size = raw[POSITIONS].shape[-1]
-        seeds = min(self._seeds, size)
-        steps = raw[self._target].shape[1] if raw[self._target].ndim > 3 else 1
-        graphs = []
-        lengths = []
-        for positions, edges in zip(raw[POSITIONS], raw[EDGES], strict=True):
-            incoming, length = self._mesh(positions, edges)
-            chosen = np.sort(rng.choice(size, seeds, replace=False))
-            graphs.append(neighbourhood(incoming, chosen, self._hops * steps))
-            lengths.append([length])
-        nodes, edges = _padded(graphs)
-        batch = {EDGES: edges, SEEDS: nodes[:, :seeds].copy()}
+        steps = len(raw[self._target]) if raw[self._target].ndim > 2 else 1
+        incoming, length = self._mesh(raw[POSITIONS], raw[EDGES])
+        seeds = np.sort(rng.choice(size, min(self._seeds, size), replace=False))
+        nodes, edges = neighbourhood(incoming, seeds, self._hops * steps)
+        graph: dict[str, Array] = {EDGES: edges.astype(np.float32), SEEDS: seeds}
         for name in (self._values, self._target, POSITIONS):
             has_steps = steps > 1 and name == self._target
-            if raw[name].shape[2 + has_steps :] != (size,):
+            if raw[name].shape[1 + has_steps :] != (size,):
                 raise ConfigError(
                     f"Graph.seeds needs '{name}' of shape (channels, {size} nodes), got "
-                    f"{raw[name].shape[1:]}."
+                    f"{raw[name].shape}."
                 )
-            values = np.stack([*map(_at_nodes, raw[name], nodes)])
+            values = _at_nodes(raw[name], nodes)
             if self._normaliser is not None:
-                values = self._normaliser.normalise(name, values, moments)
-            batch[name] = np.ascontiguousarray(values, np.float32)
-        batch[self._target][..., seeds:] = np.nan
-        unit = 1.0
+                values = self._normaliser.normalise(name, values[None], moments)[0]
+            graph[name] = np.ascontiguousarray(values, np.float32)
+        graph[self._target][..., len(seeds) :] = np.nan
         if self._normaliser is not None:
-            unit = self._normaliser.scale(POSITIONS, batch[POSITIONS], moments)[1].flat[0]
-        return batch | {EDGE_LENGTH: np.divide(lengths, unit).astype(np.float32)}
+            length /= self._normaliser.scale(POSITIONS, graph[POSITIONS][None], moments)[1].flat[0]
+        return graph | {EDGE_LENGTH: np.array([length], np.float32)}
 
     def _mesh(self, positions: Array, edges: Array) -> tuple[Any, float]:
         """Return a mesh's `incoming_edges` and mean edge length, computing each only once."""
         key = _identity(edges)
         index = partial(incoming_edges, edges, positions.shape[-1])
-        measure = partial(_mean_length, positions, edges)
+        measure = partial(mean_edge_length, positions, edges)
         return (
             _cached(self._indices, key, index, KEPT_INDICES),
             _cached(self._lengths, key + _identity(positions), measure, KEPT_LENGTHS),
         )
-
-
-def _padded(graphs: list[Subgraph]) -> tuple[Array, Array]:
-    """Stack subgraphs into nodes (samples, nodes) and edges (samples, 2, edges)."""
-    last = max(len(graph.nodes) for graph in graphs)
-    most_edges = max(graph.edges.shape[1] for graph in graphs)
-    nodes = np.zeros((len(graphs), last + 1), np.int64)
-    edges = np.full((len(graphs), 2, most_edges), last, np.float32)
-    for row, graph in enumerate(graphs):
-        nodes[row, : len(graph.nodes)] = graph.nodes
-        edges[row, :, : graph.edges.shape[1]] = graph.edges
-    return nodes, edges
 
 
 def _at_nodes(array: Array | stored.StoredArray, nodes: Array) -> Array:
@@ -158,14 +145,6 @@ def _at_nodes(array: Array | stored.StoredArray, nodes: Array) -> Array:
     parts = (values[piece.id].reshape(-1, array.shape[-1]) for piece in array.pieces)
     rows = np.concatenate([part.take(nodes, axis=1) for part in parts])
     return rows.reshape(*array.shape[:-1], len(nodes))
-
-
-def _mean_length(positions: Array, edges: Array) -> float:
-    source, target = np.asarray(edges, np.int32)
-    squares = np.zeros(len(source))
-    for axis in np.asarray(positions, np.float64):
-        squares += np.square(axis[source] - axis[target])
-    return float(np.sqrt(squares).mean())
 
 
 def _identity(array: Array | stored.StoredArray) -> str:

@@ -12,7 +12,7 @@ import numpy as np
 from workflow.contract import DataContract
 from workflow.field_scores import Cells
 from workflow.protocols import Transform
-from workflow.transform_abilities import ResamplesAxes, supports
+from workflow.transform_abilities import NamesParameters, ResamplesAxes, supports
 from workflow.types import Array, Box, Dimension
 from workflow.windows.steps import INPUT
 
@@ -30,12 +30,14 @@ class CellWeights:
         widths: The relative sizes of the domain's cells along each axis on which they differ.
         stages: Those of the chain that crop or coarsen a box.
         levels: The name of the axis z, if it counts levels.
+        has_numbers: Whether the target is a vector of parameters, such as drag and lift.
     """
 
     measure: tuple[str, int] | None = None
     widths: Mapping[str, Array] = field(default_factory=dict)
     stages: Sequence[ResamplesAxes] = ()
     levels: str = ""
+    has_numbers: bool = False
 
     @classmethod
     def declared(
@@ -61,6 +63,7 @@ class CellWeights:
             widths={axis: sizes for axis, sizes in widths.items() if sizes is not None},
             stages=[stage for stage in chain if supports(stage, ResamplesAxes)],
             levels=grid["z"].name if has_levels else "",
+            has_numbers=any(supports(s, NamesParameters) and target in s.makes() for s in chain),
         )
 
     def of(self, box: Box, arrays: Mapping[str, Array], target: str) -> Cells:

@@ -22,6 +22,7 @@ import numpy as np
 
 from workflow.model_abilities import ChoosesPrecision
 from workflow.protocols import Normaliser
+from workflow.ragged import SHAPES, count_samples
 from workflow.transform_abilities import HasScale, supports
 from workflow.types import Array
 from workflow.windows.steps import step_shapes
@@ -76,7 +77,9 @@ def statistics(
         return {}
     history = int(batch[HISTORY].flat[0]) if HISTORY in batch else 0
     data = without_context(batch)
-    sample = {name: np.broadcast_to(0.0, array.shape[1:]) for name, array in data.items()}
+    shapes = {n: a.shape[1:] for n, a in data.items() if not n.endswith(SHAPES)}
+    shapes |= {name: tuple(data[name + SHAPES][0]) for name in shapes if name + SHAPES in data}
+    sample = {name: np.broadcast_to(0.0, shape) for name, shape in shapes.items()}
     found = {}
     for name, shape in step_shapes(sample, history).items():
         scale: tuple[Array, Array] = np.zeros(()), np.ones(())
@@ -87,7 +90,7 @@ def statistics(
             dtype = normaliser.dtype(name, moments)
         for prefix, values in zip((MEAN, STD), scale, strict=True):
             row = np.array(values, dtype, ndmin=1 + len(shape))
-            found[prefix + name] = row.repeat(len(data[name]), axis=0)
+            found[prefix + name] = row.repeat(count_samples(data), axis=0)
     return found
 
 

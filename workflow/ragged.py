@@ -1,7 +1,8 @@
-"""Samples of different sizes and types, for models that have a `collate` function.
+"""Samples of different sizes and types, of graphs and of models that have a `collate` function.
 
 They cannot be stacked. In batches and checkpoints, "<name>" instead holds the values of all
-samples one after the other, and "<name>:shapes" (samples, axes) their shapes.
+samples one after the other, and "<name>:shapes" (samples, axes) their shapes. Of graphs, only the
+arrays that differ are joined, and the network gets one graph at a time.
 """
 
 from __future__ import annotations
@@ -78,15 +79,41 @@ def join(samples: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
     return joined
 
 
+def combine(samples: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
+    """Stack the arrays that have one shape in all samples, and join the others."""
+    combined: dict[str, Array] = {}
+    for name in samples[0]:
+        parts = [sample[name] for sample in samples]
+        if len({part.shape for part in parts}) > 1:
+            combined |= join([{name: part} for part in parts])
+        else:
+            combined[name] = stored.stack(parts)
+    return combined
+
+
+def are_alike(samples: Sequence[Mapping[str, Array]]) -> bool:
+    """Return whether samples can be stacked."""
+    first = samples[0]
+    return all(a.shape == first.get(n, a).shape for sample in samples for n, a in sample.items())
+
+
+def singly(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
+    """Return each sample as a batch of one."""
+    return [{name: array[None] for name, array in sample.items()} for sample in split(arrays)]
+
+
 def _kind(part: Array) -> str:
     """A field is float64 only in the outputs that need it."""
     return f"{'floats' if part.dtype.kind == 'f' else part.dtype} with {part.ndim} axes"
 
 
 def split(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
-    """Invert `join`, without copying values."""
+    """Invert `join` or `combine`, without copying values."""
     names = [name for name in arrays if not name.endswith(SHAPES)]
-    columns = [split_array(arrays[name], arrays[name + SHAPES]) for name in names]
+    columns = [
+        split_array(arrays[n], arrays[n + SHAPES]) if n + SHAPES in arrays else [*arrays[n]]
+        for n in names
+    ]
     return [dict(zip(names, parts, strict=True)) for parts in zip(*columns, strict=True)]
 
 

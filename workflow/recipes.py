@@ -105,10 +105,10 @@ class RawSamples:
     def _normalised(self, name: str, raw: Array) -> Array:
         if self.normaliser is None:
             return raw
-        if not ragged.is_ragged(self.arrays):
-            return self.normaliser.normalise(name, raw, self.moments)
-        if raw.dtype.kind != "f":
+        if raw.dtype.kind != "f" and ragged.is_ragged(self.arrays):
             return raw
+        if name + ragged.SHAPES not in self.arrays:
+            return self.normaliser.normalise(name, raw, self.moments)
         scaled = [
             ragged.scale("normalise", self.normaliser, name, sample, self.moments).reshape(-1)
             for sample in ragged.split_array(raw, self.arrays[name + ragged.SHAPES])

@@ -129,6 +129,11 @@ class ResamplesAxes(Transform, Protocol):
         """Crop or coarsen one vector per axis of the grid, in array order, as it does a field."""
 
 
+class MeasuresMesh(Transform, Protocol):
+    def edge_length(self, frame: Frame) -> float:
+        """Return roughly the mean of a frame as it was read, or 0 if it has no mesh."""
+
+
 class DescribesUnits(Transform, Protocol):
     def units(self) -> Mapping[str, str]:
         """Describe the units of its outputs, by name, to users of the trained model."""

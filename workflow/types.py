@@ -142,6 +142,13 @@ class Domain:
         i = self.axes.index(axis)
         return [self.first[i] + k * self.shape[i] // count for k in range(count + 1)]
 
+    def dimensions(self) -> tuple[Dimension, ...]:
+        """Return the axes of a field that covers it."""
+        unknown = [None] * len(self.axes)
+        places = self.origin_m or unknown, self.spacing_m or unknown
+        axes = zip(self.axes, self.shape, *places, strict=True)
+        return tuple(Dimension(axis, "", int(size), at, cell) for axis, size, at, cell in axes)
+
 
 class Dimension(NamedTuple):
     """One axis of a record, over the whole domain.
@@ -362,6 +369,7 @@ class Frame(_ReadOnlyArrays):
             For a joined frame, they are those of the secondary stream.
         fingerprint: Of its values as they were read, once the transforms have begun; see
             `workflow.fingerprints`.
+        connectivity: A checksum of the edges, after `transforms.graph:Graph`.
     """
 
     stream: str
@@ -380,6 +388,7 @@ class Frame(_ReadOnlyArrays):
     dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict, repr=False)
     interval: tuple[int, float] | None = field(default=None, repr=False)
     fingerprint: int = field(default=0, repr=False, compare=False)
+    connectivity: int = field(default=0, repr=False, compare=False)
 
     @property
     def key(self) -> Key:

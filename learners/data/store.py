@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from workflow import stored
-from workflow.ragged import join
+from workflow.ragged import combine, join
 from workflow.types import Array
 
 FIRST_BYTES = 2**28  # of address space that a store without a limit reserves at first
@@ -146,7 +146,7 @@ class ReferenceStore:
         samples = [self.samples[slot] for slot in slots.tolist()]
         if self._ragged or not samples:
             return join(samples)
-        return {name: stored.stack([sample[name] for sample in samples]) for name in self.shapes}
+        return combine(samples)
 
 
 def _words(row: Array) -> Array:

@@ -12,6 +12,9 @@ import torch
 from workflow.errors import DataError
 from workflow.types import Array
 
+MAX_DEPTH = 64
+MAX_ENTRIES = 10**6
+
 
 def read_tensors(path: Path) -> dict[str, Array]:
     """Return the tensors and numbers by their keys, joined with "/". A lone tensor is named "".
@@ -25,7 +28,24 @@ def read_tensors(path: Path) -> dict[str, Array]:
         raise DataError(
             "it is damaged, or has objects other than tensors, whose loading could run code"
         ) from e
+    _check_nesting(content, min(MAX_ENTRIES, 10 * path.stat().st_size))
     return dict(_flattened(content, ()))
+
+
+def _check_nesting(content: object, most: int) -> None:
+    """Lists that share their items can unfold to far more entries than the file has bytes."""
+    level = [content]
+    for _ in range(MAX_DEPTH):
+        inner = [one for one in level if isinstance(one, Mapping | list | tuple)]
+        if not inner:
+            return
+        most -= sum(map(len, inner))
+        if most < 0:
+            break
+        level = [
+            item for one in inner for item in (one.values() if isinstance(one, Mapping) else one)
+        ]
+    raise DataError("its lists or dicts are too long, nested too deeply, or shared too often")
 
 
 def _flattened(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, Array]]:

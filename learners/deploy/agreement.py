@@ -37,7 +37,7 @@ def free_grids(surrogate: Surrogate, methods: Sequence[str], samples: Batch) -> 
     needs = surrogate.model.needs()
     batch = {name: samples[name][:1] for name in needs if name in samples}
     fields = [name for name, array in batch.items() if needs[name] is None and array.ndim > 2]
-    if not (fields and methods) or EDGES in batch:
+    if not (fields and methods):
         return []
     other = partial(_other_size, _is_large(batch))
     grids = sorted({batch[name].shape[2:] for name in fields}, key=math.prod, reverse=True)
@@ -47,11 +47,18 @@ def free_grids(surrogate: Surrogate, methods: Sequence[str], samples: Batch) -> 
             for axis, cells in enumerate(batch[name].shape[2:], 2):
                 resized[name] = resized[name].take(range(other(cells)), axis, mode="wrap")
         try:
-            run_torch(surrogate, methods, resized)
+            run_torch(surrogate, methods, _with_valid_edges(resized))
         except Exception:  # the network refuses the size, however it says so
             continue
         return names
     return []
+
+
+def _with_valid_edges(batch: dict[str, Array]) -> dict[str, Array]:
+    """Let the edges of a resized graph end on its nodes."""
+    sizes = (array.shape[-1] for name, array in batch.items() if name != EDGES and array.ndim == 3)
+    nodes = min(sizes, default=0)
+    return batch | {EDGES: batch[EDGES] % nodes} if nodes and EDGES in batch else batch
 
 
 def _is_large(samples: Batch) -> bool:
@@ -125,7 +132,7 @@ def _batches_to_check(
             for nth, axis in enumerate(i for i, fixed in enumerate(shape, 1) if fixed is None):
                 cells = size(batch[name].shape[axis], nth)
                 batch[name] = batch[name].take(range(cells), axis, mode="wrap")
-        return batch
+        return _with_valid_edges(batch)
 
     for indices in (spread, spread[:1], spread[-1:]):
         yield indices, resized(indices, lambda cells, _: cells), False
@@ -134,7 +141,7 @@ def _batches_to_check(
     yield spread[[3, 7]], resized(spread[[3, 7]], lambda cells, _: other(cells)), is_large
     yield spread[:3], resized(spread[:3], lambda cells, _: other(cells) + 1), True
     shapes = graph.inputs.values()
-    for size in CHECKED_SIZES:
+    for size in () if EDGES in graph.inputs else CHECKED_SIZES:
         for axis in range(max(shape.count(None) for shape in shapes)):
             batch = resized(spread[[0, -1]], partial(_one_axis, axis, size))
             if sum(math.prod(array.shape[1:]) for array in batch.values()) <= MAX_CHECKED_VALUES:

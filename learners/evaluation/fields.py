@@ -27,6 +27,7 @@ from workflow.field_scores import (
 )
 from workflow.field_scores import vrmse as vrmse
 from workflow.member_scores import Origin, by_member, varied_parameters
+from workflow.ragged import are_alike
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
 from workflow.windows.rollout import Rollout, masked_like
@@ -122,6 +123,7 @@ class FieldEvaluation:
         horizon: Steps after which a rollout restarts from the truth.
         interpolate: Whether inputs that are uniform in space change linearly between samples.
         draws: Predictions per sample. With several, "model" is the mean error of a single one.
+        nearest: Gives the baseline of a model without a history.
     """
 
     def __init__(
@@ -133,9 +135,11 @@ class FieldEvaluation:
         horizon: int,
         interpolate: bool = True,
         draws: int = 1,
+        nearest: Callable[[Arrays], Array] | None = None,
     ) -> None:
         self._draws = draws
-        self._columns = ("model", "persistence") if history else ("model",)
+        self._nearest = nearest
+        self._columns = ("model", *["persistence"] * bool(history), *["nearest"] * bool(nearest))
         self._ensemble_columns: tuple[str, ...] = ()
         if draws > 1:
             self._ensemble_columns = ENSEMBLE_COLUMNS + ("persist_crps",) * bool(history)
@@ -175,7 +179,9 @@ class FieldEvaluation:
         self._example = truth, prediction[0]
         self._origin = origin
         if not self._history:
-            self._score(1, truth, cells, prediction)
+            self._score(
+                1, truth, cells, prediction, self._nearest(inputs) if self._nearest else None
+            )
             return
         end = self._history * len(truth)  # of the frames in the input
         given = {**inputs, INPUT: inputs[INPUT][end:]}
@@ -199,6 +205,8 @@ class FieldEvaluation:
             return False
         if steps == 1:
             return True
+        if not are_alike([given, running.given]):
+            return False
         return self._interpolate and all(_is_uniform(given[n] - running.given[n]) for n in given)
 
     def _advance(self, running: _Trajectory, given: Arrays, position: int) -> None:
@@ -225,7 +233,7 @@ class FieldEvaluation:
             columns.append(field.vrmse(start))
         if self._ensemble_columns:
             columns.extend(ensemble_scores(draws, field))
-        if self._ensemble_columns and start is not None:
+        if self._ensemble_columns and self._history and start is not None:
             columns.append(field.crps(start[None]))
         self._errors.setdefault(steps, []).append(np.stack(columns))
         if self._origin is not None:

@@ -14,6 +14,7 @@ from torch import Tensor
 from workflow.contract import DataContract
 from workflow.contract.ranges import RangeCheck
 from workflow.errors import DataError
+from workflow.windows.steps import TARGET
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ class ParameterInputs:
     def __init__(self, about: Mapping[str, Any]) -> None:
         contract = DataContract.from_stored(about)
         every = contract.parameters if contract.components else None
+        inputs = {*about.get("arrays", ())} - {about.get("model", {}).get("target", TARGET)}
         self._stages = [
             _Stage(
                 spec["append_to"] or spec["name"],
@@ -43,7 +45,7 @@ class ParameterInputs:
                 spec["time"],
             )
             for spec in about.get("transforms", ())
-            if spec["use"] == PARAMETERS and (spec["append_to"] or spec["name"]) in about["arrays"]
+            if spec["use"] == PARAMETERS and (spec["append_to"] or spec["name"]) in inputs
         ]
         self._labels = {n: [c.label for c in a.channels] for n, a in contract.arrays.items()}
         self._unused: set[str] = set()

@@ -50,7 +50,8 @@ class Samples(dict[str, Array]):
 
 def _stacked(samples: Sequence[Arrays]) -> dict[str, Array]:
     samples = [with_parameters(sample, samples[0]) for sample in samples]
-    return {name: np.stack([sample[name] for sample in samples]) for name in samples[0]}
+    stack: Any = np.stack if ragged.are_alike(samples) else list  # graphs may differ in size
+    return {name: stack([np.array(sample[name]) for sample in samples]) for name in samples[0]}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,7 +134,8 @@ class Callbacks:
             examples = {}
         else:
             samples = Samples(needed, about.get("history", 0))
-            examples = {name: array[:EXAMPLES] for name, array in samples.items()}
+            count = EXAMPLES if ragged.are_alike(needed) else 1
+            examples = {name: np.asarray(array[:count]) for name, array in samples.items()}
         model = _BatchedSurrogate(
             batch_size=request.batch_size,
             model=self._model,

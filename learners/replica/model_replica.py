@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from typing import Any
 
 import numpy as np
 import torch
@@ -127,12 +128,18 @@ class ModelReplica:
 
     def prepare(self, arrays: Mapping[str, Array]) -> None:
         """Initialise any lazy layers from a batch (samples, ...), so that `size` is known."""
-        self._check_inputs = self._check_inputs or self_check.condense(arrays)
+        self._check_inputs = self._check_inputs or self_check.condense(self._example(arrays))
         if not self.size:
             self._materialise(self._network, arrays)
             self._attach()
 
+    def _example(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+        """Return a batch that the network takes in one pass."""
+        has_graphs = ragged.is_ragged(arrays) and not ragged.collates(self._model)
+        return ragged.singly(arrays)[0] if has_graphs else arrays
+
     def _materialise(self, network: torch.nn.Module, arrays: Mapping[str, Array]) -> None:
+        arrays = self._example(arrays)
         tensors = self._tensors(arrays, where="lazy layers")
         if not ragged.is_ragged(arrays):  # learners see different batches, so use only the shapes
             context = {name: tensor[[0, 0]] for name, tensor in context_of(tensors).items()}
@@ -186,7 +193,7 @@ class ModelReplica:
         where: str,
         copies: dict[str, DeviceCopy] | None = None,
         step: int | None = None,
-    ) -> dict[str, Tensor]:
+    ) -> Any:
         """Return the model's input tensors; raise DataError if an array is invalid."""
         return model_tensors(
             self._model,

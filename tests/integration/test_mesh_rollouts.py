@@ -43,6 +43,10 @@ def test_on_ray_with_a_resume_and_all_commands(tmp_path, capsys, ray_session):
     state = np.where(inside, truth[starts], np.nan)
     predicted = model.rollout(state, STEPS, given=given, mesh=mesh)
     assert np.isnan(predicted[..., ~inside]).all()
+    filled = model.rollout(np.nan_to_num(state, nan=9), STEPS, given=given, mesh=mesh)
+    np.testing.assert_allclose(filled, np.where(inside, predicted, truth[0]), atol=1e-5)
+    onward = model.rollout(truth[-1:], STEPS, given=given, mesh=mesh)[..., inside]
+    np.testing.assert_allclose(model.rollout(case, STEPS)[..., inside], onward, atol=1e-5)
 
     scores = tmp_path / "scores"
     assert command("evaluate", run.folder, "--on", case, "--rollout", STEPS, "--out", scores) == 0
@@ -56,9 +60,13 @@ def test_on_ray_with_a_resume_and_all_commands(tmp_path, capsys, ray_session):
     reader = pyvista.get_reader(tmp_path / "predicted.pvd")
     assert reader.time_values == TIMES[1:].tolist()
     first = reader.read()[0]
-    np.testing.assert_allclose(first["U"].T, np.where(inside, predicted[0, 0], truth[1]), atol=1e-5)
-    np.testing.assert_allclose(first.points[:, :2].T, mesh["positions"])
-    assert first.n_lines == mesh["edges"].shape[1] // 2
+    centres = first.cell_centers().points[:, :2]
+    nodes = np.square(centres[:, None] - mesh["positions"].T).sum(axis=2).argmin(axis=1)
+    expected = np.where(inside, predicted[0, 0], truth[1]).T[nodes]
+    np.testing.assert_allclose(first.cell_data["U"], np.pad(expected, [(0, 0), (0, 1)]), atol=1e-5)
+    np.testing.assert_allclose(first["U_truth"][:, :2], truth[1].T[nodes], atol=1e-5)
+    np.testing.assert_allclose(first["U_error"], first["U"] - first["U_truth"], atol=1e-5)
+    assert first.volume == pytest.approx(files.COLUMNS * files.ROWS)
 
 
 def test_predicted_fields_open_as_images(tmp_path, capsys):

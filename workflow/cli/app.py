@@ -295,7 +295,8 @@ def _parser() -> argparse.ArgumentParser:
             "--axes",
             type=lambda text: text.replace(",", " ").split(),
             metavar="AXES",
-            help="the axes of the largest array of a SOURCE that is not openPMD, as in time,y,x",
+            help="the axes of the largest array of a SOURCE that is not openPMD, as in time,y,x; "
+            "for VTK files, whether each is a time or a trajectory (a design of its own)",
         )
     add("schema", _schema, "print the JSON schema of the config, for editors", "")
     bench = add(

@@ -170,6 +170,9 @@ class EnsembleConfig(ConfigSection):
     output: Location | None = Field(
         None, description="A member's stream or files, relative to its folder. Found by default."
     )
+    last_output: bool = Field(
+        False, description="Use only each member's last output, as of a steady solver."
+    )
     keep_files: bool = Field(False, description="Keep the folders of members that have ended.")
     retries: CountOrZero = Field(2, description="Number of times to restart a failed member.")
     timeout_s: Seconds | None = Field(

@@ -10,10 +10,11 @@ import numpy as np
 
 from workflow.contract.description import DataContract, Interval, Quantity
 from workflow.contract.units import same_unit
-from workflow.types import Dimension
+from workflow.types import Array, Dimension
 
 TOLERANCE = 1e-3  # relative; files store coordinates in single precision
 TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times only roughly
+MESH_FACTOR = 3.0  # by which the edges of another mesh may be longer or shorter
 SHOWN = 8  # values of a list
 USUAL_AXES = {  # by the name of a dimension
     **dict.fromkeys(("x", "lon", "longitude"), "x"),
@@ -41,6 +42,7 @@ def differences(
         moved: The grid may be a moving window that has left its first place.
     """
     found = [*_components(model, data), *_spectra(model, data)]
+    found += mesh_differences(model.edge_length, data.edge_length)
     for record, dimensions in data.dimensions.items():
         if record in model.dimensions:
             found += _dimensions(record, model.dimensions[record], dimensions, moved)
@@ -48,6 +50,24 @@ def differences(
         what = "The exposure of a spectrum" if model.frequencies else "The output interval"
         found += _interval(what, model.interval, data.interval)
     return found
+
+
+def mean_edge_length(positions: Array, edges: Array, *, roughly: bool = False) -> float:
+    """Measure edges (2, edges) between positions (axes, nodes); `roughly`, from a few of them."""
+    ends = np.asarray(edges)
+    source, target = ends[:, :: ends.shape[1] // 2048 | 1 if roughly else 1].astype(np.int32)
+    squares = np.zeros(len(source))
+    for axis in np.asarray(positions):
+        squares += np.square(axis[source].astype(np.float64) - axis[target])
+    mean = float(np.sqrt(squares).sum() / max(1, len(source)))
+    return float(f"{mean:.2g}") if roughly else mean
+
+
+def mesh_differences(known: float, found: float) -> Iterator[Difference]:
+    """Compare two mean edge lengths, either of which is 0 if it is unknown."""
+    if 0 < MESH_FACTOR * min(known, found) < max(known, found):
+        text = _both("The mesh has a mean edge length of", f"{found:g}", f"{known:g}")
+        yield Difference("mesh", text, "Check its unit of length and its resolution.")
 
 
 def channel_differences(model: DataContract, data: DataContract) -> Iterator[Difference]:

@@ -62,6 +62,7 @@ class DataContract:
         parameters: Names of the simulation's parameters.
         ranges: Their lowest and highest values in the training data. Version 1 lacks them.
         varying: The parameters and given fields that change during a simulation.
+        edge_length: The mean of the first mesh. Version 1 lacks it.
         masked: Whether any cell was invalid.
         fill_values: The values that marked invalid cells, in SI units.
     """
@@ -77,6 +78,7 @@ class DataContract:
     parameters: tuple[str, ...] = ()
     ranges: Ranges = field(default_factory=dict, compare=False)
     varying: tuple[str, ...] = ()
+    edge_length: float = 0.0
     masked: bool = False
     fill_values: tuple[float, ...] = ()
 
@@ -145,7 +147,7 @@ class DataContract:
                 return _of_earlier_release(facts.get("period"), **facts.get("source") or {})
             if facts[KEY]["version"] > VERSION:
                 raise CheckpointError("The description of the model's data needs a newer Billow.")
-            stored = {"ranges": {}, **facts[KEY]}
+            stored = {"ranges": {}, "edge_length": 0.0, **facts[KEY]}
             values = {name: _frozen(stored[name]) for name in vars(cls())}
             return replace(
                 cls(**values),

@@ -31,7 +31,7 @@ class RangeCheck:
     """
 
     def __init__(self, contract: DataContract) -> None:
-        taken = {one.label for array in contract.arrays.values() for one in array.channels}
+        taken = {one.label for one in contract.channels(contract.arrays.keys() - {"target"})}
         self.ranges = {name: ends for name, ends in contract.ranges.items() if name in taken}
         self._warned: set[tuple[str, bool, str]] = set()
 

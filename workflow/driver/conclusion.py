@@ -58,6 +58,7 @@ class Conclusion:
     ) -> None:
         self._executor = data.driver.executor
         self._dispatcher = data.driver.dispatcher
+        self._journal = data.driver.journal
         self._ingest = data.ingest
         self._feed = data.feed
         self._validator = data.validator
@@ -137,8 +138,11 @@ class Conclusion:
         self.digests = self._collect_digests()
         if self._learners.initial_state is None:
             return ""
+        self._announce("the final checkpoint")
         problem = self._save()  # first, so that a resumed run does not see the final validation
         if self._learners.able():
+            count = len(self._validator.windows.samples())
+            self._announce(f"the final validation on {count} sample(s)")
             validated = self._validate()
             failure = SLOW_VALIDATION
         else:
@@ -147,6 +151,10 @@ class Conclusion:
         if problem or validated or self._is_stopping():
             return problem
         return failure
+
+    def _announce(self, work: str) -> None:
+        self._journal.write("run/finishing", why=work)
+        self._journal.size()  # flushes
 
     def _collect_digests(self) -> dict[str, str]:
         digests = summary.collect_digests(self._executor, self._learners.able())

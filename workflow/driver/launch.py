@@ -166,6 +166,7 @@ def _execute(
         try:
             with observer(folder, built) as refresh:
                 started = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved)
+                started.refresh = refresh
                 summary = started.go()
         finally:
             loggers.close(summary)

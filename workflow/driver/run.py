@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -60,6 +61,7 @@ class Run(BaseRun):
 
     Attributes:
         refused: Whether it failed because it could not continue from `saved`.
+        refresh: Updates a display. Another thread calls it during the work after the last step.
     """
 
     training: ModelTrainer
@@ -84,6 +86,7 @@ class Run(BaseRun):
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self._telemetry: Telemetry | None = None
         self.refused = False
+        self.refresh: Callable[[], None] = lambda: None
         self._schedule = check_study(self.plan, self.plan.length)
         if inline and self.config.faults:
             log.warning(
@@ -210,9 +213,19 @@ class Run(BaseRun):
             leave=leave,
             watch_faults=self._faults.turn,
         )
+        over = threading.Event()
+
+        def keep_showing() -> None:
+            while not over.wait(1.0):
+                self.refresh()
+
+        display = threading.Thread(target=keep_showing, daemon=True)
+        display.start()
         try:
             problem = conclusion.carry_out()
         finally:
+            over.set()
+            display.join()
             self.losses = conclusion.losses
             self.digests = conclusion.digests
             self.peaks = conclusion.peaks

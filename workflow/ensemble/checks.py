@@ -55,6 +55,7 @@ def design_settings(config: Config) -> dict[str, Any]:
     if (ensemble := config.source.ensemble) is None:
         return {}
     fixed = ensemble.model_dump(mode="json", include={"parameters", "design", "members"})
+    fixed |= {"last_output": True} if ensemble.last_output else {}
     if ensemble.files:  # they may move
         fixed["members"] = fixed["members"] or ensemble.size
     return {"source.ensemble": fixed, "held_out.every": config.validation.every}  # the stored key

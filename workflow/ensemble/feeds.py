@@ -102,6 +102,34 @@ class StreamFeed:
         self._reader.close()
 
 
+class LastOutput:
+    """Gives only the last output of another feed, once that has ended."""
+
+    def __init__(self, make: MakeFeed) -> None:
+        self._feed = make()
+        self._latest: Output | None = None
+        self.pid = self._feed.pid
+        self.empty_at = 0.0
+
+    def poll(self) -> Output | None:
+        until = time.monotonic() + SCAN_S
+        while (output := self._feed.poll()) is not None:
+            self._latest = output
+            if time.monotonic() > until:
+                return None
+        self.empty_at = self._feed.empty_at
+        if self._feed.state() is StreamState.ENDED:
+            output, self._latest = self._latest, None
+        return output
+
+    def state(self) -> StreamState:
+        state = self._feed.state()
+        return StreamState.RUNNING if self._latest and state is StreamState.ENDED else state
+
+    def close(self) -> None:
+        self._feed.close()
+
+
 def open_layout(layout: Layout, stream: str, warnings: StreamWarnings) -> Iteration:
     """Return a layout as an iteration of a stream, from which frames can be read."""
     return Iteration(

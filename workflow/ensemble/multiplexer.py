@@ -28,7 +28,7 @@ from workflow.config.member_hosting import actors_compute
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
-from workflow.ensemble.feeds import OpenFeed, Output
+from workflow.ensemble.feeds import Feed, LastOutput, MakeFeed, OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
 from workflow.ensemble.joined_feed import finished_feed
 from workflow.ensemble.live_feed import close_idle_helpers
@@ -208,18 +208,21 @@ class Multiplexer:
         template = self._source.producer
         attempt: Attempt
         if template is not None and self.in_feeds:
-            attempt = FeedAttempt(
-                self._open_feed(spec.index, partial(ProducerFeed, template, spec))
-            )
+            attempt = FeedAttempt(self._open(spec.index, partial(ProducerFeed, template, spec)))
         elif self._ensemble.files:
             files = [Path(file).absolute() for file in self._ensemble.files[spec.index]]
             name = f"member-{spec.index}"
             make = partial(finished_feed, files, name=name, layout=self._source.layout)
-            attempt = FeedAttempt(self._open_feed(spec.index, make))
+            attempt = FeedAttempt(self._open(spec.index, make))
         else:
-            attempt = ProcessAttempt(self._source, spec, number, self._folder, self._open_feed)
+            attempt = ProcessAttempt(self._source, spec, number, self._folder, self._open)
         self._running[spec.index] = _Running(attempt, skip)
         self._report(spec, "running", number, process=attempt.pid)
+
+    def _open(self, index: int, make: MakeFeed) -> Feed:
+        return self._open_feed(
+            index, partial(LastOutput, make) if self._ensemble.last_output else make
+        )
 
     def _read(self, member: MemberState, *, new: bool) -> Output | None:
         """Skip the outputs that are already published and, if asked, return a new one."""

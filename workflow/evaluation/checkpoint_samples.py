@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from workflow import ragged
 from workflow.errors import CheckpointError, ConfigError
 from workflow.fingerprints import TRAINED, TrainedFrames
 from workflow.protocols import Normaliser
@@ -59,9 +60,9 @@ def replay_samples(checkpoint: Path) -> list[Sample]:
         return []
     found = []
     for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
-        data = _under(name.replace("/keys", "/data/"), arrays)
+        samples = ragged.split(_under(name.replace("/keys", "/data/"), arrays))
         for slot, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
-            sample = {array: stacked[slot] for array, stacked in data.items()}
+            sample = samples[slot]
             if not is_intact(sample.values()):
                 continue
             found.append(

@@ -17,6 +17,7 @@ from workflow.cell_weights import CellWeights
 from workflow.config.loader import Config
 from workflow.context_arrays import without_context
 from workflow.contract import DataContract
+from workflow.driver.folder import write_json
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.evaluation.trained import TrainedRun
@@ -35,18 +36,23 @@ from workflow.model_abilities import (
     supports,
 )
 from workflow.protocols import Transform
+from workflow.scores import verdict
 from workflow.stored import fetched
 from workflow.training.validation.field_comparison import warn_of_shared_scale
+from workflow.training.validation.nearest_design import NearestDesign
+from workflow.training.validation.scoring import Normalisation
 from workflow.types import Array, Sample
 from workflow.utils.progress import Progress
 from workflow.windows import Instant, TimeWindows
 from workflow.windows.period import ANY_INTERVAL, INTERVAL
 from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
+from workflow.windows.steps import INPUT, POSITIONS, TARGET, count_steps, single_step
 
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
 HORIZON = 30  # steps of a rollout
 FURTHEST = 1000  # steps that a rollout takes at most to reach the next validation sample
+
+Predict = Callable[[Mapping[str, Array]], Array]
 
 
 class _Step(NamedTuple):
@@ -104,11 +110,17 @@ def evaluate_fields(
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
         return _evaluate_losses(by_loss, steps, folder, screen)
     predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
+    nearest = None if windows and windows.history else _nearest(trained, surrogate, target)
+    if first.arrays[target].size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
+        labels = [channel.label for channel in contract.channels([target])]
+        labels = labels if len(labels) == first.arrays[target].size else [target]
+        return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
     evaluation = plugins.load(f"{METRICS}:FieldEvaluation", "evaluate")(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
         target=target,
         history=history,
+        nearest=nearest,
         horizon=horizon or HORIZON,
         interpolate=simulations is None and _is_unforced(chain, windows),
     )
@@ -192,6 +204,47 @@ def _evaluate_losses(
     screen.print("No VRMSE, rollout or plot: only the loss can compare the output with the target.")
     screen.print(f"written: {folder / 'losses.json'}")
     return dict(json.loads((folder / "losses.json").read_text()))
+
+
+def _nearest(trained: TrainedRun, surrogate: Any, target: str) -> Predict | None:
+    """Return the baseline of a steady model on a mesh, if its training designs are known."""
+    known = trained.replay_samples() if POSITIONS in surrogate.model.needs() else []
+    if not known:
+        return None
+    normalisation = Normalisation(surrogate.normaliser, surrogate.moments)
+    nearest = NearestDesign([sample.arrays for sample in known], normalisation, target)
+    return lambda arrays: nearest.guess(arrays)[1]
+
+
+def _evaluate_numbers(
+    predict: Predict,
+    nearest: Predict | None,
+    steps: Iterable[_Step],
+    target: str,
+    labels: Sequence[str],
+    folder: Path,
+    screen: Progress,
+) -> dict[str, Any]:
+    """Score each number of the target by its RMSE in physical units."""
+    ways = {"model": predict} | ({"nearest": nearest} if nearest else {})
+    samples = (fetched(step.arrays) for step in steps if step.scored)
+    rows = [[arrays[target], *(guess(arrays) for guess in ways.values())] for arrays in samples]
+    truth, *guesses = (
+        np.array(rows, np.float64).reshape(len(rows), len(ways) + 1, -1).swapaxes(0, 1)
+    )
+    errors = [
+        np.sqrt(np.square(one - truth).mean(axis=0)) for one in (*guesses, truth.mean(axis=0))
+    ]
+    rmse = {}
+    for label, (own, *others) in zip(labels, np.transpose(errors).tolist(), strict=False):
+        baselines = dict(zip([*ways, "mean"][1:], others, strict=True))
+        screen.print(verdict(f"RMSE of {label} on {len(rows)} samples", own, baselines, None))
+        rmse[label] = {"model": own, **baselines}
+    results = {"format": 1, "samples": len(rows), "rmse": rmse}
+    folder.mkdir(parents=True)
+    write_json(folder / "rmse.json", results)
+    screen.print(f"written: {folder / 'rmse.json'}")
+    return results
 
 
 def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> bool:

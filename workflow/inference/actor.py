@@ -23,7 +23,7 @@ from workflow.ingest.trained_chain import for_trained_model
 from workflow.model_abilities import given_fields
 from workflow.protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.transform_abilities import species_of, taken_arrays
+from workflow.transform_abilities import parameter_names, species_of, taken_arrays
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 from workflow.windows.steps import TARGET
@@ -51,6 +51,7 @@ class BoxResult:
 
     Attributes:
         predictions: The model's output for this iteration, by array name.
+        truth: The observed target, if the actor is to return it.
         forecasts: Its output for `forecast_iteration`, the next one.
         anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/formats.md.
         vortex_score: That of the predicted clouds; see `workflow.scores.vortex_score`.
@@ -63,6 +64,7 @@ class BoxResult:
 
     predictions: Mapping[str, Array] = field(default_factory=dict)
     forecasts: Mapping[str, Array] = field(default_factory=dict)
+    truth: Array | None = None
     forecast_iteration: int | None = None
     anomaly: float | None = None
     error: float | None = None
@@ -109,10 +111,12 @@ class InferenceActor:
     """Computes each box separately, so that results do not depend on the number of actors.
 
     Args:
+        returns_truth: Whether results have the observed target.
         model: Arguments of the predictor.
     """
 
-    def __init__(self, **model: Any) -> None:
+    def __init__(self, *, returns_truth: bool = False, **model: Any) -> None:
+        self._returns_truth = returns_truth
         keep_freed_memory()  # page faults for each prediction's tensors are expensive
         self._predictor = plugins.load(PREDICTOR, "infer")(**model, recurrent=True)
         about = self._predictor.about
@@ -195,6 +199,7 @@ class InferenceActor:
         scores = self._predictor.scores(sample.arrays, outputs)
         return BoxResult(
             predictions=outputs,
+            truth=sample.arrays.get(TARGET) if self._returns_truth else None,
             anomaly=scores.get("anomaly") if sound else math.inf,
             error=scores.get("error"),
             novelty=scores.get("novelty"),
@@ -251,8 +256,10 @@ def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transfor
     for stage in chain:
         takes = set(taken_arrays(stage))
         species = species_of(stage)
-        if stage.makes():
-            absent = bool(chains.missing_records([stage], present) or takes - present)
+        if TARGET in stage.makes() and (names := parameter_names([stage])):
+            absent = not frame.parameters.keys() >= {*(names[0] or ())}
+        elif stage.makes():
+            absent = not present >= {*chains.required_records([stage]), *takes}
         else:
             absent = bool((species and species not in present) or (takes and not takes & present))
         if not absent or chains.has_static(stage, frame):

@@ -162,7 +162,9 @@ def infer(
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)
         source = Source(on, chain, about, settings.wait)
         executor = stack.enter_context(closing(_executor(settings.actors)))
-        pool = ActorPool(executor, settings.actors or 1, **arguments)
+        pool = ActorPool(
+            executor, settings.actors or 1, returns_truth=out.suffix == PARAVIEW, **arguments
+        )
         stop = stack.enter_context(stop_requests())
         step = about["step"]
         span = _state_span(chain)

@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from workflow import off_grid
 from workflow import transform_abilities as abilities
 from workflow.contract import ArrayMeaning, DataContract, Difference, Quantity, differences
 from workflow.contract.comparison import is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
-from workflow.off_grid import is_off_grid
 from workflow.protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.transform_abilities import (
@@ -26,7 +26,7 @@ from workflow.transform_abilities import (
     NamesParameters,
     supports,
 )
-from workflow.types import Dimension, Domain, Frame, Unit
+from workflow.types import Frame, Unit
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +39,7 @@ class FrameDescriber:
 
     def __init__(self, chain: Sequence[Transform]) -> None:
         self._chain = chain
+        self._graphs = [stage for stage in chain if supports(stage, abilities.MeasuresMesh)]
         self._converted: dict[str, bool] = {}  # whether the model sees SI units, by record
         for stage in chain:
             units = stage.converts_units if supports(stage, ConvertsUnits) else "never"
@@ -51,14 +52,17 @@ class FrameDescriber:
         detectors = [
             frame.arrays[p].tobytes() for p in (*DIRECTIONS, FREQUENCIES) if p in frame.arrays
         ]
+        length = self._graphs[0].edge_length(frame) if self._graphs else 0.0
         shape = [*frame.arrays], frame.units, frame.dimensions, frame.box.domain
-        facts = shape, [*frame.parameters], frame.interval, detectors
+        facts = shape, [*frame.parameters], frame.interval, detectors, length
         if facts != self._latest[0]:
-            self._latest = facts, with_arrays(self._describe(frame), self._chain)
+            described = replace(self._describe(frame), edge_length=length)
+            self._latest = facts, with_arrays(described, self._chain)
         return self._latest[1]
 
     def _describe(self, frame: Frame) -> DataContract:
         components, dimensions = {}, {}
+        grid = frame.box.domain.dimensions() if frame.box.domain else ()
         for path, array in frame.arrays.items():
             record = path if path in self._converted else path.rpartition("/")[0]
             if record not in self._converted:
@@ -67,8 +71,8 @@ class FrameDescriber:
             scale = None if self._converted[record] else unit.si
             mesh, channels = path.partition("/")[0], 0
             if mesh not in frame.particles and mesh not in OFF_GRID:
-                dimensions[mesh] = frame.dimensions.get(mesh) or _dimensions_of(frame.box.domain)
-                if scale is None and is_off_grid(frame, path):
+                dimensions[mesh] = frame.dimensions.get(mesh) or grid
+                if scale is None and off_grid.is_off_grid(frame, path):
                     channels = 1 + np.iscomplexobj(array)
                 elif scale is None and frame.box.extent:
                     modes = math.prod(array.shape[: -len(frame.box.extent)])
@@ -85,18 +89,14 @@ class FrameDescriber:
         )
 
 
-def _dimensions_of(domain: Domain | None) -> tuple[Dimension, ...]:
-    if domain is None:
-        return ()
-    unknown = [None] * len(domain.axes)
-    axes = zip(
-        domain.axes,
-        domain.shape,
-        domain.origin_m or unknown,
-        domain.spacing_m or unknown,
-        strict=True,
-    )
-    return tuple(Dimension(axis, "", int(size), origin, cell) for axis, size, origin, cell in axes)
+def with_known_grids(frame: Frame, model: DataContract) -> Frame:
+    """Keep an array beside the grid, also if the finer field of the training is absent."""
+    dimensions = dict(frame.dimensions)
+    for path, array in frame.arrays.items():
+        record = path.partition("/")[0]
+        if off_grid.are_indices(model.dimensions.get(record, ())):
+            dimensions[record] = off_grid.dimensions(array.shape)
+    return replace(frame, dimensions=dimensions)
 
 
 def _directions_of(frame: Frame) -> tuple[tuple[float, ...], ...]:

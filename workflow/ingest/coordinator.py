@@ -121,6 +121,7 @@ class IngestCoordinator:
         self._start = start
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._live = live
+        self._last_skipped = ""  # why
         self._can_reread = foreign and not live and not secondary_streams
         self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
@@ -662,7 +663,9 @@ class IngestCoordinator:
             reader.unreadable += 1
         reader.unreadable_total += 1
         order = self.in_flight.order
-        if reader.unreadable_total > order.unreadable_count:  # no other reader has reported it
+        is_new = reader.unreadable_total > order.unreadable_count  # to all readers
+        if is_new and str(error) != self._last_skipped:
+            self._last_skipped = str(error)
             log.warning("Skipping an output: %s", error)
         order.unreadable(reader.unreadable_total)
         readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)

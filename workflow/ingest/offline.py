@@ -30,6 +30,7 @@ from workflow.protocols import Arrival, Transform
 from workflow.ranges import Draw
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.layouts.spec import SourceLayout
+from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.readers.step_reader import StepReader
 from workflow.streams.status import OVER
@@ -52,6 +53,7 @@ class Iteration:
         boxes: The boxes that were read.
         frames: One per box.
         delayed: It waited for a sparser secondary stream, so it arrives in a burst.
+        declared: The step that a layout has made, which knows the cells of a mesh.
     """
 
     number: int
@@ -59,6 +61,7 @@ class Iteration:
     boxes: Sequence[Box]
     frames: Sequence[Frame | Dropped]
     delayed: bool = False
+    declared: DeclaredStep | None = None
 
     def frames_with_data(self) -> list[Frame | Dropped]:
         """Return the frames, except those that have none of the selected records."""
@@ -84,6 +87,7 @@ class Selection:
     def copy(self, arrival: Arrival, intervals: OutputIntervals | None = None) -> Iteration:
         """Copy the selected data of an open iteration, and release it."""
         intervals = intervals or OutputIntervals(())
+        step = getattr(getattr(arrival, "contents", None), "step", None)
         try:
             intervals.note(arrival)
             arrival = tiled(arrival, self.tiles)
@@ -94,7 +98,11 @@ class Selection:
         finally:
             arrival.release()
         return Iteration(
-            number=arrival.iteration, time_s=arrival.time_s, boxes=boxes, frames=frames
+            number=arrival.iteration,
+            time_s=arrival.time_s,
+            boxes=boxes,
+            frames=frames,
+            declared=step if isinstance(step, DeclaredStep) else None,
         )
 
 

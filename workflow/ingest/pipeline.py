@@ -22,6 +22,7 @@ from workflow.ingest.contracts import (
     ContractCheck,
     FrameDescriber,
     with_known_detectors,
+    with_known_grids,
     with_known_units,
 )
 from workflow.protocols import Transform
@@ -120,6 +121,7 @@ class Pipeline:
             return frame
         if self._model is not None:
             frame = with_known_detectors(frame, self._chains.shared, self._model)
+            frame = with_known_grids(frame, self._model)
             self._ranges.check(frame.parameters, self._where)
         first = not frame.member.step if frame.member else not self._has_begun
         self._has_begun = True

@@ -37,13 +37,14 @@ from workflow.ingest.offline import (
 )
 from workflow.ingest.pipeline import Pipeline
 from workflow.protocols import Transform
+from workflow.streams.files.names import is_glob
 from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.transform_abilities import parameter_names
-from workflow.types import Sample
+from workflow.types import Frame, Sample
 from workflow.utils.commands import billow_command
 
 log = logging.getLogger(__name__)
@@ -118,6 +119,8 @@ def read_simulations(
             generations = find_generations([first, *others], live=live)
         for series in generations:
             layout = own or layout_of(series[0], chain, declared, contract.step)
+            if layout and not own and ensemble and ensemble.last_output and is_glob(first):
+                layout = layout.model_copy(update={"files": "trajectories"})
             report = ReadReport()
             iterations = read_iterations(
                 series,
@@ -127,7 +130,26 @@ def read_simulations(
                 wait_s=wait_s,
                 report=report,
             )
+            if ensemble and ensemble.last_output:
+                iterations = _last_outputs(iterations, first)
             yield Simulation(index, first, iterations, report)
+
+
+def _last_outputs(
+    iterations: Generator[Iteration | None], path: Path
+) -> Generator[Iteration | None]:
+    """Yield the last output of each simulation in a series."""
+    latest, count = {}, 0
+    with closing(iterations):
+        for iteration in iterations:
+            if iteration is None:
+                yield None
+            elif frames := [frame for frame in iteration.frames if isinstance(frame, Frame)]:
+                latest[frames[0].member and frames[0].member.index] = iteration
+                count += 1
+    if count > len(latest):
+        log.info("%s: as in training, only each simulation's last output is used.", path)
+    yield from latest.values()
 
 
 def layout_of(

@@ -151,6 +151,7 @@ class RunStats:
         self.skipped = self.late = self.restarts = 0
         self.wait_s: float | None = None
         self.loss = BoundedCurve()  # mean over the learners of a step
+        self._final_work = ""
         self.loss_scale = TrainingScale()
         self.held_out = BoundedCurve()
         self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
@@ -211,9 +212,9 @@ class RunStats:
         return frame_noun(self.boxes)
 
     def awaited(self) -> str:
-        """Return what a starting run is waiting for, or "" once it trains."""
+        """Return what a run is waiting for at its start or its end, or "" while it trains."""
         if not self._starting:
-            return ""
+            return self._final_work
         if self.stream_state == COMPILING:
             return "the simulation to load or compile"
         if not self._has_actors:
@@ -268,7 +269,11 @@ class RunStats:
 
     # ------------------------------------------------------------ events
 
+    def _finishing(self, event: Event) -> None:
+        self._final_work = sanitise(event.get("why"))
+
     def _run_start(self, event: Event) -> None:
+        self._final_work = ""
         self.learners.clear()  # from before a resume
         self._starting = True
         self._on_ray = event.get("inline") is False
@@ -532,6 +537,7 @@ def _cleaned(shown: str, limit: int) -> str:
 
 
 _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
+    "run/finishing": RunStats._finishing,
     "run/start": RunStats._run_start,
     "run/heartbeat": RunStats._heartbeat,
     "run/end": RunStats._run_end,

@@ -129,6 +129,11 @@ def _source_section(source: Inventory) -> str:
     contact = _quote(str(source.path).replace("$", "$$"))
     layout = layout_lines(source.inferred) if source.inferred else ()
     text = SOURCE.format(contact=contact, follow=json.dumps(not source.recording.finished))
+    if source.inferred and source.inferred.cases:
+        cases = (_quote(str(case).replace("$", "$$")) for case in source.inferred.cases)
+        text = "source:\n  ensemble:\n    last_output: true\n    files:\n"
+        text += "".join(f"      - {case}\n" for case in cases)
+        layout = (line for line in layout if not line.startswith("  files:"))
     return text + "".join(f"  {line}\n" for line in layout)
 
 

@@ -8,7 +8,7 @@ from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import flow
-from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.suggestion.pairing import UNROLL, pairing_settings, takes_interval
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     BEFORE_MODEL,
@@ -36,6 +36,12 @@ MODEL = """\
     predict_change: {predict_change}
 """
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
+MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
+SEEDS = 1024
+LARGE = {  # settings for a mesh that needs seeds
+    "validation": ", windows: 2, max_samples: 2, evaluate_every: 200",
+    "patches": "\n  reservoir: 64             # it holds whole outputs",
+}
 
 Stage = dict[str, Any]
 
@@ -58,6 +64,8 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         specs = {
             k: spec for k, spec in specs.items() if k not in (f"{mesh}/id", f"{mesh}/position")
         }
+    if source.inferred.targets:
+        return _steady_config(source, section, mesh)
     given = [name for name, spec in specs.items() if spec.static and name in seen.shapes]
     predicted = [name for name, spec in specs.items() if not spec.static and name in seen.shapes]
     steady = max(seen.outputs.values()) == 1 and source.recording.finished
@@ -79,8 +87,11 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     chain: list[Stage] = [{"use": "transforms.fields:NextStep", "records": predicted}]
     prescribed = {k: patches for k, patches in source.inferred.prescribed.items() if k in predicted}
     chain[0] |= {"given": given + [PRESCRIBED] * bool(prescribed)} if given else {}
-    moves = f"{mesh}/position" in seen.changed
-    chain[0] |= {"history": 0} if steady else pairing_settings(source, predicted, unroll=not moves)
+    batch_size = min(8, max(2, len(source.recording.iterations) // 4))
+    has_seeds = _count_edges(source, mesh) * batch_size > MAX_EDGES
+    fits = _count_edges(source, mesh) * batch_size * UNROLL <= MAX_EDGES
+    unroll = fits and f"{mesh}/position" not in seen.changed
+    chain[0] |= {"history": 0} if steady else pairing_settings(source, predicted, unroll=unroll)
     if takes_interval(chain[0]):
         varying.append(INTERVAL)
     if varying:
@@ -100,17 +111,61 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
         chain[0] |= {"prescribed": prescribed} if prescribed else {}
+        chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    batch_size = min(8, max(2, len(source.recording.iterations) // 4))
     return TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
-        **replay_settings(grid, seen.channels(predicted), batch_size),
+        **replay_settings(grid, seen.channels(predicted), batch_size)
+        | (LARGE if has_seeds else {}),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         predict_change=flow(not steady),
         after_end=STEPS,
+    )
+
+
+def _count_edges(source: Inventory, mesh: str | None) -> int:
+    edges = source.species.get(f"{mesh}_edges")
+    return max(edges.counts) if edges else 0
+
+
+def _steady_config(source: Inventory, section: str, mesh: str | None) -> str:
+    """Return YAML that predicts the results of a design from all else that is known of it."""
+    assert source.inferred is not None
+    seen, results = source.inferred.changes, source.inferred.targets
+    inputs = [n for n in seen.shapes if n not in results and not n.startswith(f"{mesh}_edges/")]
+    fields = [name for name in results if name in seen.shapes]
+    names = sorted(seen.parameters.keys() - {*results})
+    if len(seen.outputs) < 2 or not inputs or not (fields or mesh):
+        raise ConfigError(f"{source.path} needs several designs, each with inputs and results.")
+    chain: list[Stage] = [{"use": "transforms.fields:Channels", "records": inputs, "name": "input"}]
+    if names:
+        chain.append({"use": "transforms.fields:Parameters", "names": names, "append_to": "input"})
+    network: Stage = {"use": "", "channels": seen.channels(fields) or len(results), "history": 0}
+    network["extra_channels"] = seen.channels(inputs) + len(names)
+    if fields:
+        chain.append({"use": "transforms.fields:Channels", "records": fields})
+    else:
+        chain.append({"use": "transforms.fields:Parameters", "names": results, "name": "target"})
+        network["pooled"] = True
+    has_seeds = fields and 2 * _count_edges(source, mesh) > MAX_EDGES
+    if mesh is None:
+        network |= {"use": "learners.unet:UNet", "dimensions": len(seen.shapes[fields[0]][0])}
+    else:
+        graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
+        chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
+        dimensions = seen.channels([f"{mesh}/position"])
+        network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
+    return TEMPLATE.format(
+        source=section,
+        chain="\n".join(f"    - {flow(stage)}" for stage in chain),
+        **replay_settings([], 0, 2) | (LARGE if has_seeds else {}),
+        inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
+        network=flow(network),
+        predict_change=flow(False),
+        after_end=5 * STEPS,
     )
 
 

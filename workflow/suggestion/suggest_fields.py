@@ -26,7 +26,7 @@ REPLAY_BYTES = 2**32  # that the whole outputs in the reservoir may take
 MIN_RESERVOIR = 8
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
-validation: {{keep_best: true}}
+validation: {{keep_best: true{validation}}}
 
 replay:
   batch_size: {batch_size}
@@ -110,7 +110,7 @@ def suggest_field_config(source: Inventory) -> str:
 
 def replay_settings(grid: Sequence[int], channels: int, batch_size: int) -> dict[str, Any]:
     """Return the values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
-    settings = {"batch_size": batch_size, "batches": BATCHES, "patches": ""}
+    settings = {"batch_size": batch_size, "batches": BATCHES, "patches": "", "validation": ""}
     cells = math.prod(grid)
     if cells <= MAX_CELLS:
         return settings

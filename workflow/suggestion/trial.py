@@ -74,7 +74,8 @@ def try_config(source: Inventory, text: str) -> list[str]:
         ConfigError: None does, although the source is finished or the values are at fault.
     """
     config = load_config(parse(text, "the generated config")[0])
-    lines = []
+    notes = source.inferred.notes if source.inferred else []
+    lines = [f"Check: {note}" for note in notes if "steady" in note]
     for spec in config.transforms.chain:
         if spec["use"].endswith(":NextStep"):
             counts = count_windows(spec, source.stamps_with(spec["records"]))
@@ -113,7 +114,7 @@ def _try_values(source: Inventory, config: Config) -> Counts:
         [source.path],
         selection,
         name=source.path.name,
-        layout=config.source.layout,
+        layout=source.inferred.layout if source.inferred else None,
         engine=source.engine,
     )
     counts, pipeline = Counts(), Pipeline(chain, seed=config.seed)

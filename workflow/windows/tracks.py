@@ -15,7 +15,7 @@ import numpy as np
 from workflow import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
-from workflow.types import Array, Box, FieldSummary, Frame
+from workflow.types import Array, FieldSummary, Frame
 from workflow.windows.division import (
     MIN_FILL,
     Findings,
@@ -30,7 +30,8 @@ from workflow.windows.period import Instant, ModelStep, own_iteration
 
 log = logging.getLogger(__name__)
 
-FORMAT = 2  # adds the description, given fields, parameters and amplitudes
+# 2 adds the description, given fields, parameters and amplitudes, and 3 the corners of meshes.
+FORMAT = 3
 STACKED = "window:"  # starts the arrays of a frame that was stacked for its window
 NOW = f"{STACKED}now"  # its predicted fields
 GIVEN = f"{STACKED}given"  # followed by "/<record>"
@@ -45,6 +46,11 @@ GAP = (
     "it does not follow the previous output at the model's interval; if no output is missing, set "
     "NextStep's 'period', 'interval_s' or 'tolerance'"
 )
+OTHER_MESH = (
+    "the connectivity of the mesh has changed; if its nodes were only renumbered, give the "
+    "layout their global numbers as 'id'"
+)
+MESH = -1  # begins the corner of a mesh
 KEEP = "to keep such values, put {use: transforms.fields:Mask, detect: false} first"
 NAME_FILL = "Put {use: transforms.fields:Mask, fill_value: ...} first, with the stored value"
 
@@ -292,9 +298,9 @@ class TimeWindows:
     ) -> Array | str:
         """Keep a given field's `values`, if any. Return it at the frame's time, or why not."""
         key = (*place, record)
-        corner = _corner(frame.box)
+        corner = _corner(frame)
         kept = self._kept.get(key)
-        if kept and kept.corner != corner:  # the box has moved
+        if kept and not _is_same(kept.corner, corner):  # the box has moved
             kept = None
         if values is None:
             if kept is None or not stored.is_intact([kept.values]):
@@ -337,7 +343,7 @@ class TimeWindows:
                 constant = name not in self.description.varying
                 if constant and parameters.setdefault(name, value) != value:
                     self.description = self.description.including(DataContract(varying=(name,)))
-        return Output(at, _corner(frame.box), self.held_out, number, parameters, interval, values)
+        return Output(at, _corner(frame), self.held_out, number, parameters, interval, values)
 
     def _continued(self, place: Place, now: Output, dt_s: float) -> tuple[tuple[Output, ...], str]:
         """Return the earlier outputs that `now` continues, and the reason if they are too few."""
@@ -349,7 +355,10 @@ class TimeWindows:
         if not last.corner or now.number not in (-1, last.number + 1):
             return (), FILLING
         # An output with only arrays beside the grid has a box without axes.
-        has_moved = last.corner != now.corner and any(last.corner + now.corner)
+        has_moved = not _is_same(last.corner, now.corner) and any(last.corner + now.corner)
+        if has_moved and now.corner[0] == MESH:
+            self._warn("mesh", f"A time window ends at time {now.at.time_s:g}: {OTHER_MESH}.")
+            return (), f"{NO_WINDOW}: {OTHER_MESH}"
         if has_moved or last.values.shape != now.values.shape:
             return (), "the box has changed its place or size"
         self.step = self.step.after(now.interval, last.interval, dt_s)
@@ -555,7 +564,15 @@ def _is_of(path: str, record: str) -> bool:
     return f"{path}/".startswith(f"{record}/")
 
 
-def _corner(box: Box) -> list[int]:
-    """Return a box's corner within the domain, which may be a moving window."""
+def _is_same(earlier: list[int], corner: list[int]) -> bool:
+    """Compare two corners. In older checkpoints, that of any mesh is [0]."""
+    return earlier == corner or (earlier == [0] and corner[0] == MESH)
+
+
+def _corner(frame: Frame) -> list[int]:
+    """Return a box's corner within the domain, which may move, or what identifies a mesh."""
+    if frame.connectivity:
+        return [MESH, frame.connectivity]
+    box = frame.box
     first = box.domain.first if box.domain else (0,) * len(box.offset)
     return [int(offset - start) for offset, start in zip(box.offset, first, strict=False)] or [0]

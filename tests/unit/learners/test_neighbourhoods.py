@@ -5,8 +5,7 @@ import pytest
 import torch
 
 from learners import graph_network
-from learners.context import context_tensors
-from learners.data.inputs import field_names, to_tensors
+from learners.networks import loss_terms, model_tensors
 from learners.supervised import Supervised
 from transforms import neighbourhoods
 from transforms.graph import Graph, GraphNormaliser
@@ -14,6 +13,7 @@ from workflow import stored
 from workflow.context_arrays import SEEDS
 from workflow.errors import DataError
 from workflow.plugins import Call
+from workflow.ragged import join, split
 from workflow.recipes import RawSamples
 from workflow.types import Sample
 
@@ -49,8 +49,7 @@ def build(layers=2, **options):
 
 
 def tensors(model, arrays):
-    data = to_tensors(arrays, model.needs(), where="", device="cpu", masked=field_names(model))
-    return data | context_tensors(arrays, 0)
+    return model_tensors(model, arrays, where="", device="cpu", step=0)
 
 
 def whole_and_sampled(model, raw, seeds):
@@ -63,15 +62,19 @@ def whole_and_sampled(model, raw, seeds):
 @pytest.mark.parametrize(("layers", "seeds"), [(1, 10), (2, 1), (3, 10), (2, NODES + 1)])
 def test_a_loss_receives_the_outputs_of_the_seeds_on_the_whole_graph(layers, seeds):
     received = []
-    model, network = build(layers, loss=lambda output, target: received.extend([output, target]))
+    model, network = build(
+        layers, loss=lambda output, target: received.append([output, target]) or output.sum()
+    )
     whole, sampled = whole_and_sampled(model, samples(), seeds)
-    model.losses(network, tensors(model, sampled), None)
+    loss_terms(model, network, tensors(model, sampled))
     output = model.predict(network, tensors(model, whole))["target"].detach().numpy()
-    for ours, full in zip(received, (output, whole["target"]), strict=True):
+    for ours, full in zip(
+        map(torch.cat, zip(*received, strict=True)), (output, whole["target"]), strict=True
+    ):
         assert ours.shape == (3, 1, min(seeds, NODES))
         expected = np.take_along_axis(full, sampled[SEEDS][:, None], axis=2)
         np.testing.assert_allclose(ours.detach(), expected, atol=1e-6)
-    assert (sampled["input"].shape[-1] < NODES / 2) == (seeds < NODES)
+    assert (split(sampled)[0]["input"].shape[-1] < NODES / 2) == (seeds < NODES)
 
 
 @pytest.mark.parametrize("options", [{}, {"predict_change": True, "input_frames": 2}])
@@ -82,9 +85,9 @@ def test_gradients_equal_those_of_a_loss_that_is_masked_to_the_seeds(options):
     for target, seeds in zip(whole["target"], sampled[SEEDS], strict=True):
         target[:, np.setdiff1d(range(NODES), seeds)] = np.nan
     gradients = []
-    for batch in (whole, sampled):
+    for batch in (join(split(whole)), sampled):  # each graph has the same weight
         model, network = build(**options)
-        loss = model.losses(network, tensors(model, batch), torch.Generator())["total"]
+        loss = loss_terms(model, network, tensors(model, batch), torch.Generator())["total"]
         gradients.append(torch.autograd.grad(loss, [*network.parameters()]))
     torch.testing.assert_close(*gradients, atol=1e-6, rtol=1e-5)
 
@@ -113,9 +116,9 @@ def test_unrolled_seeds_of_a_users_network_are_exact_with_its_hops(hops, is_exac
     sampler = Graph(seeds=5, hops=hops).batch_sampler(model, NORMALISER)
     sampled = sampler(raw, moments, np.random.default_rng(1))
     for batch in (sampled, RawSamples(raw, NORMALISER, moments).gather()):
-        model.losses(network, tensors(model, batch), None)
-    expected = np.take_along_axis(received[3].numpy(), sampled[SEEDS][:, None], axis=2)
-    assert np.allclose(received[1], expected, atol=1e-4) == is_exact
+        loss_terms(model, network, tensors(model, batch))
+    expected = np.take_along_axis(received[-1].numpy(), sampled[SEEDS][:, None], axis=2)
+    assert np.allclose(torch.cat(received[1:6:2]), expected, atol=1e-4) == is_exact
 
 
 def test_a_stored_mesh_that_moves_is_indexed_once_and_measured_for_each_sample(monkeypatch):

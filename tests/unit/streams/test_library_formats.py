@@ -20,48 +20,6 @@ def frames_of(path, axes=None):
     return read_all(path, take_inventory(path, axes).inferred.layout.model_dump())
 
 
-def write_grib(path, messages):
-    """Write (values, keys) on a grid of 6 x 8, from south to north."""
-    import eccodes
-
-    grid = {"Ni": 8, "Nj": 6, "jScansPositively": 1, "bitsPerValue": 24, "dataDate": 20240101}
-    for axis, letter, last in (("longitude", "i", 7), ("latitude", "j", 5)):
-        grid |= {f"{axis}OfFirstGridPointInDegrees": 0, f"{axis}OfLastGridPointInDegrees": last}
-        grid[f"{letter}DirectionIncrementInDegrees"] = 1
-    with path.open("wb") as file:
-        for values, keys in messages:
-            message = eccodes.codes_grib_new_from_samples("regular_ll_sfc_grib2")
-            for key, value in (grid | keys).items():
-                eccodes.codes_set(message, key, value)
-            eccodes.codes_set_values(message, values.ravel())
-            eccodes.codes_write(message, file)
-            eccodes.codes_release(message)
-    return path
-
-
-@pytest.mark.medium
-def test_each_forecast_in_a_grib_file_is_a_trajectory(tmp_path):
-    keys = [{"dataTime": start, "step": 6 * step} for start in (0, 1200) for step in range(6)]
-    write_grib(tmp_path / "forecasts.grib2", zip(FIELDS, keys, strict=True))
-    frames = frames_of(tmp_path)
-    np.testing.assert_allclose([frame.arrays["t"] for frame in frames], FIELDS, atol=1e-3)
-    expected = [(start, 6 * 3600 * step) for start in (0, 1) for step in range(6)]
-    assert [(frame.member.index, frame.time_s) for frame in frames] == expected
-    assert [file.name for file in tmp_path.iterdir()] == ["forecasts.grib2"]
-
-
-@pytest.mark.medium
-def test_a_series_of_grib_files_with_several_kinds_of_levels(tmp_path):
-    for step, values in enumerate(FIELDS[:4]):
-        two_metres = {"step": step, "paramId": 167}
-        ten_metres = {"step": step, "paramId": 165}
-        write_grib(tmp_path / f"gfs.f{step:03}", [(values, two_metres), (-values, ten_metres)])
-    frames = frames_of(tmp_path)
-    np.testing.assert_allclose([frame.arrays["t2m"] for frame in frames], FIELDS[:4], atol=1e-3)
-    np.testing.assert_allclose([frame.arrays["u10"] for frame in frames], -FIELDS[:4], atol=1e-3)
-    assert np.diff([frame.time_s for frame in frames]).tolist() == [3600] * 3
-
-
 class TextEngine(xarray.backends.BackendEntrypoint):
     """Stands in for a plug-in such as sdf-xarray. A file has the index of its output."""
 
@@ -177,3 +135,34 @@ def test_a_file_that_this_process_has_open_is_read(tmp_path):
 def test_other_spellings_of_dates(tmp_path, unit, times):
     frames = frames_of(write_cf(tmp_path / "a.nc", np.array(times, float), since=unit))
     assert np.diff([frame.time_s for frame in frames]).tolist() == [86400] * 2
+
+
+@pytest.mark.parametrize("kind", ["shared", "cyclic"])
+def test_a_tensor_file_that_unfolds_without_bounds_is_refused(tmp_path, kind):
+    content = [torch.ones(3)]
+    for _ in range(50):
+        content = [content, content] if kind == "shared" else content
+    content += [content] * (kind == "cyclic")
+    torch.save(content, tmp_path / "data.pt")
+    with pytest.raises(DataError, match="nested too deeply, or shared too often"):
+        frames_of(tmp_path / "data.pt")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "what"),
+    [
+        ("wing.cgns", b"\xc0\xa8\xa3\xa9ADF Database Version B02012>", "ADF format.*cgnsconvert"),
+        ("wing.cas", b'(0 "fluent19.2.0")', "Fluent"),
+        ("wing.dat", b'\n(0 "fluent19.2.0")', "Fluent"),
+        ("wing.dat.h5", {"results/1/phase-1/cells/SV_P/1": np.ones(99)}, "Fluent"),
+        ("wing.cas.h5", {"meshes/1/nodes/coords/1": np.ones((99, 3))}, "Fluent"),
+    ],
+)
+def test_files_of_other_flow_solvers_are_named(tmp_path, name, content, what):
+    if isinstance(content, bytes):
+        (tmp_path / name).write_bytes(content)
+    else:
+        write_hdf5(tmp_path / name, content)
+    for path in (tmp_path / name, tmp_path):
+        with pytest.raises(ConfigError, match=what):
+            frames_of(path)

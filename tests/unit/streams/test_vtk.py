@@ -14,10 +14,12 @@ from scipy.sparse.csgraph import connected_components
 from tests.support import vtk_files as files
 from tests.support.array_files import netCDF4, read_all
 from tests.support.vtk_files import edges_of, frames_of, infer, plane, positions_of, wave
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.streams.files.series import resolve_source
 from workflow.streams.readers.probe import readable_iterations
 from workflow.streams.readers.vtk import VtkReader
+from workflow.streams.vtk.purged import PurgedTimes
+from workflow.streams.vtk.remote import Remote, RemoteFile, VtkStore, graph_cache
 from workflow.types import StreamState
 
 TIMES = [0.0, 0.5, 1.0, 1.5, 2.0, 2.5]
@@ -280,6 +282,52 @@ def test_a_glob_of_series_has_one_trajectory_for_each(tmp_path):
 
 def test_without_pyvista_the_extra_is_named(tmp_path, monkeypatch):
     plane(0).save(tmp_path / "a.vtu")
-    monkeypatch.setitem(sys.modules, "workflow.streams.vtk.files", None)
+    monkeypatch.setitem(sys.modules, "pyvista", None)
     with pytest.raises(ConfigError, match=r"requires the package pyvista.*\[vtk\]"):
         infer(tmp_path / "a.vtu")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("flag", [1, 8])  # a ghost, and a refined cell
+@pytest.mark.parametrize("suffix", [".vti", ".vtu"])
+def test_no_value_of_a_ghost_or_refined_cell_is_read(tmp_path, flag, suffix):
+    is_own = np.arange(48) % 8 < 6
+    for step in range(4):
+        grid = pyvista.ImageData(dimensions=(9, 7, 1))
+        grid.cell_data["u"] = np.where(is_own, np.arange(48.0) + step, -1)
+        grid.cell_data["vtkGhostType"] = (flag * ~is_own).astype(np.uint8)
+        grid = grid.cast_to_unstructured_grid() if suffix == ".vtu" else grid
+        grid.save(tmp_path / f"out_{step}{suffix}")
+    values = frames_of(tmp_path)[0].arrays["u" if suffix == ".vti" else "mesh/u"]
+    np.testing.assert_array_equal(values[~np.isnan(values)], np.flatnonzero(is_own))
+
+
+@pytest.mark.medium
+def test_flags_and_magnitudes_are_left_out(tmp_path):
+    outputs = {time: [plane(time)] for time in TIMES}
+    for (mesh,) in outputs.values():
+        mesh["u Magnitude"], mesh["iblank"] = abs(mesh["u"]), np.sign(mesh["u"])
+    layout = infer(files.write_pvd(tmp_path, outputs)).layout
+    assert layout.points["mesh"].records.keys() == {"position", "u"}
+
+
+@pytest.mark.medium
+def test_a_crash_of_the_library_is_an_error_and_other_files_stay_open(tmp_path):
+    file = RemoteFile(files.write_pvd(tmp_path, {time: [plane(time)] for time in TIMES}))
+    with pytest.raises(DataError, match=r"bad\.vtu cannot be read: VTK has crashed"):
+        Remote("bad.vtu", "os:_exit", 134).ask("times")
+    values = VtkStore(file, 1.0, graph_cache()).array("point_data/u")
+    np.testing.assert_allclose(values.ravel(), plane(1.0)["u"])
+
+
+@pytest.mark.medium
+def test_times_that_were_purged_before_they_were_read_are_counted(tmp_path):
+    case = files.write_case(tmp_path)
+    for time in (0, 1, 2):
+        files.write_time(case, time)
+    purged = PurgedTimes(case)
+    assert purged.completed([0, 1, 2], after=0) == [1, 2]
+    purged.require(2)
+    assert purged.completed([0, 6, 7], after=2) == [3, 4, 5, 6, 7]
+    with pytest.raises(DataError, match="purgeWrite"):
+        purged.require(3)

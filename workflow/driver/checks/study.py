@@ -17,6 +17,7 @@ from workflow.ensemble.space import Axis
 from workflow.ingest import chain as chains
 from workflow.monitor.wording import counted
 from workflow.training.schedule_check import ScheduleCheck
+from workflow.windows.steps import POSITIONS
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +94,8 @@ def _check_lists(ensemble: EnsembleConfig) -> None:
 def _check_inputs(plan: Plan, ensemble: EnsembleConfig) -> None:
     """Warn of parameters that vary, but that the model of a field cannot know."""
     if not chains.field_arrays(plan.chain) or any(map(_may_read_parameters, plan.chain)):
+        return
+    if POSITIONS in plan.model.needs() and ensemble.last_output:  # they may shape the mesh
         return
     taken = {"seed"}
     for stage in plan.chain:

@@ -36,7 +36,9 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
         ConfigError: Every time window would contain a validation frame.
     """
     validation = config.validation
-    holds_out_frames = config.source.ensemble is None and not validation.data
+    layout = config.source.layout
+    has_members = config.source.ensemble or (layout and layout.has_trajectories)
+    holds_out_frames = not has_members and not validation.data
     if validation.data:
         config = _with_default(config, "validation", "evaluate_samples", validation.max_samples)
     for stage in chain:

@@ -40,7 +40,9 @@ def estimate_length(
     """Return the length of a run. For up to `within_s`, simulations are run to count outputs."""
     source = config.source
     outputs, boxes, members = schema.iterations, schema.boxes, schema.members
-    if source.ensemble is not None or source.producer is not None:
+    if source.ensemble is not None and source.ensemble.last_output:
+        outputs, boxes = 1, 1 if source.layout and source.layout.points else boxes
+    elif source.ensemble is not None or source.producer is not None:
         try:
             outputs, boxes = _measure(config, time.monotonic() + within_s)
         except TimeoutError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import islice
 from pathlib import Path
 
@@ -31,6 +32,9 @@ SUFFIXES = {
     "fits": "a FITS file",
     "plt": "Tecplot output",
 }
+ADF = "a CGNS file in the ADF format"
+FLUENT = "a file of Ansys Fluent"
+FLUENT_HEAD = re.compile(rb'\s*\([01] +"')  # a comment or a header
 HEADS = {
     b"<Xdmf": SUFFIXES["xdmf"],
     b"ITEM: TIMESTEP": SUFFIXES["dump"],
@@ -38,6 +42,8 @@ HEADS = {
 OWN_FOLDERS = (".bp", ".bp4", ".bp5", ".zarr")
 PLOTFILE = "an AMReX plotfile"
 ADVICE = {
+    ADF: "Convert it to HDF5 with `cgnsconvert -h`. ",
+    FLUENT: "Export it as EnSight Gold, or as CGNS in HDF5, which Billow reads. ",
     PLOTFILE: "In WarpX, set <diag>.format = openpmd to write a format that Billow reads. ",
     SUFFIXES["xdmf"]: "If it describes a grid, or a mesh of FEniCS, give its HDF5 file. ",
     SUFFIXES["dump"]: "LAMMPS can also write `dump h5md` or `dump netcdf`, which Billow reads. ",
@@ -65,9 +71,7 @@ def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
         match for match in found if not waiting or match[0] == path or match[1] != SUFFIXES["txt"]
     ]:
         file, name = min(found, key=lambda match: (match[1] == SUFFIXES["txt"], match[0]))
-        raise ConfigError(
-            f"{file} is {name}, which Billow does not read. {ADVICE.get(name, '')}{RECIPE}"
-        )
+        raise foreign_format(file, name)
     if path.is_dir() and not waiting:
         _refuse_unknown_folder(path)
     elif path.is_file() and path.stat().st_size and detect_engine(path, otherwise="") == "":
@@ -76,12 +80,21 @@ def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
             raise ConfigError(f"{path} has an unknown format. {RECIPE}")
 
 
+def foreign_format(file: Path, name: str) -> ConfigError:
+    advice = ADVICE.get(name, "")
+    return ConfigError(f"{file} is {name}, which Billow does not read. {advice}{RECIPE}")
+
+
 def _refuse_unknown_folder(folder: Path) -> None:
     if engine_of_content(folder) or folder.suffix in OWN_FOLDERS:
         return
     if deeper := find_series(folder, None, DEEP):
         names = ", ".join(str(series) for series in deeper[:8])
         raise ConfigError(f"{folder} has series only in deeper folders. Give one of them: {names}")
+    for depth in range(1, DEEP):
+        if file := next(folder.glob("*/" * depth + "*.cgns"), None):
+            pattern = folder.joinpath(*"*" * depth, f"*{file.suffix}")
+            raise ConfigError(f"{folder} has files only in deeper folders. Give: '{pattern}'")
     names = ", ".join(entry.name for entry in sorted(islice(folder.iterdir(), MAX_ENTRIES))[:3])
     if not names:
         raise ConfigError(f"{folder} is empty. To wait for its files, set source.follow=true.")
@@ -91,11 +104,17 @@ def _refuse_unknown_folder(folder: Path) -> None:
 def _formats(path: Path, depth: int) -> list[tuple[Path, str]]:
     if not path.exists() or path.suffix in (".sst", *OWN_FOLDERS):
         return []
-    if engine_of_content(path) or library_engine(path):
-        return []
+    head = b""
     if path.is_file():
         with path.open("rb") as file:
             head = file.read(512)
+    if head[4:].startswith(b"ADF Database"):
+        return [(path, ADF)]
+    if path.name.endswith((".cas", ".cas.gz")) or FLUENT_HEAD.match(head):
+        return [(path, FLUENT)]
+    if engine_of_content(path) or library_engine(path):
+        return []
+    if path.is_file():
         name = next((name for mark, name in HEADS.items() if mark in head), None)
         name = name or SUFFIXES.get(path.suffix[1:].lower())
         return [(path, name)] if name else []

@@ -59,6 +59,8 @@ def resolve_source(path: Path, engine: str | None = None) -> Path:
         path = _read_pmd(path)
     if engine == "sst" and Path(f"{path}.sst").exists():
         return path
+    if is_glob(path) and not path.suffix and glob_files(path / CONTROL_FILE):  # OpenFOAM cases
+        return path / CONTROL_FILE
     if PATTERN.search(path.name) and _engine_of_name(path) is None:
         path = path.with_name(path.name.removesuffix(".%E"))
         files = _candidates(_matches(path, r"\.\w+"), engine)
@@ -129,7 +131,7 @@ def numbered_files(pattern: Path) -> dict[int, Path]:
 def series_exists(path: Path, engine: str = "bp5") -> bool:
     """Return whether the file, or at least one file of the series, exists."""
     if not PATTERN.search(path.name):
-        return path.exists() or (is_glob(path) and bool(_glob_outputs(path)))
+        return path.exists() or (is_glob(path) and bool(_glob_outputs(resolve_source(path))))
     return bool(_matches(path, f"(?:{ENDINGS.get(engine, '')})?"))
 
 

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import mmap
+import warnings
 from contextlib import closing, suppress
 from itertools import filterfalse, islice
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.files.libraries import LIBRARY_ENGINES, VTK_CONTAINERS, library_engine
+from workflow.streams.files.libraries import (
+    LIBRARY_ENGINES,
+    VTK_CONTAINERS,
+    library_engine,
+    xarray_engine,
+)
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import engine_of_content
 from workflow.streams.layouts.npy_store import NpyStore, TensorStore
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import FileStore
+from workflow.streams.layouts.xarray_store import XarrayStore, variables_of
 from workflow.utils.install import install_command
 
 MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")
 NEVER_OPENPMD = ("netcdf", "npy", *LIBRARY_ENGINES)
-VTK_VALUES = ("point_data/", "cell_data/")  # see `workflow.streams.vtk.store`
+VTK_VALUES = ("point_data/", "cell_data/")  # see `workflow.streams.vtk.arrays`
 EXTRAS = {"cfgrib": "grib", "pyvista": "vtk"}  # by package; otherwise "arrays"
 
 
@@ -33,9 +40,8 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
     engine = engine_of_content(path) or ("npy" if path.suffix == ".npy" else library_engine(path))
     try:
         if engine == "xarray":
-            from workflow.streams.layouts.xarray_store import XarrayStore
-
-            return XarrayStore(path)
+            with warnings.catch_warnings(action="ignore"):  # about future defaults
+                return _open_with_xarray(path)
         if engine == "torch":
             return TensorStore(path)
         if engine == "zarr":
@@ -53,8 +59,22 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
         return Hdf5Store(path, growing=growing)
     except ImportError as e:
         raise missing_package(path, e.name or "") from e
+    except ConfigError:
+        raise
     except Exception as e:  # the libraries map damage to many exception types
         raise DataError(f"{path} cannot be read: {e}. Check that it is complete.") from e
+
+
+def _open_with_xarray(path: Path) -> FileStore:
+    engine = xarray_engine(path)
+    if engine == "cfgrib":
+        from workflow.streams.layouts.grib_store import GribStore
+
+        return GribStore(path)
+    import xarray
+
+    dataset = xarray.open_dataset(path, engine=engine, decode_cf=False)
+    return XarrayStore(variables_of(dataset), dataset)
 
 
 def missing_package(path: Path, package: str) -> ConfigError:

@@ -37,6 +37,7 @@ class Points:
 
     Attributes:
         lengths: The length of each path, such as "atoms/position/x" or "mesh_edges/source".
+        cells: Those of a mesh. They refer to the table's rows or, if it has any, its `corners`.
 
     Raises:
         DataError: The arrays do not describe one set of points.
@@ -48,6 +49,8 @@ class Points:
         self._views = {k: view for k, spec in table.records.items() if (view := output.view(spec))}
         self._components: dict[str, tuple[str, int]] = {}
         self._whole: dict[str, Array] = {}  # components that had to be read in full
+        self.cells: list[CellBlock] = []
+        self.corners: list[Array] = []
         self.lengths: dict[str, int] = {}
         counts = {view.name: view.lengths["point"] for view in self._views.values()}
         if len(set(counts.values())) > 1:
@@ -63,7 +66,8 @@ class Points:
         count = len(self._owned) if self._padded or table.ghosts is not None else self._stored
         self.lengths = dict.fromkeys(self._components, count)
         if table.cells:
-            cells = self._cells()
+            cells = self.cells = self._cells()
+            self.corners = [output.required(species, n).ravel() for n in table.node_positions]
             for axis, name in zip(AXES, table.node_positions, strict=False):
                 centres = cell_centres(output, species, name, cells[0].nodes)
                 self._whole[f"{species}/position/{axis}"] = centres

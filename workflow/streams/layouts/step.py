@@ -11,6 +11,7 @@ from workflow.streams.layouts.fields import Fields
 from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.points import EdgeCache, Points
+from workflow.streams.layouts.store import LastingStore, Store
 from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, check_parameters, encode_label
 from workflow.streams.openpmd.schema import MESHES, PARTICLES, SNAPSHOT, encoding_attributes
@@ -36,6 +37,7 @@ class DeclaredStep:
 
     Attributes:
         is_repeat: Its records and boxes are those of the source's previous step.
+        output: What it presents.
 
     Raises:
         DataError: The output does not match its layout.
@@ -59,6 +61,7 @@ class DeclaredStep:
             self._attributes |= {POINTS + name: v for name, v in table.attributes().items()}
 
     def _label(self, output: Output, stamp: Stamp) -> None:
+        self.output = output
         self.stamp, self.parameters = stamp, check_parameters(output.parameters())
         self._attributes[SNAPSHOT] = np.array([stamp.iteration], np.uint64)
         self._attributes[BASE + "time"] = np.array(stamp.time_s)
@@ -73,6 +76,16 @@ class DeclaredStep:
         later._fields = self._fields.at(output)
         later._label(output, stamp)
         return later
+
+    @property
+    def file(self) -> Store:
+        """The store of this output alone."""
+        store = self.output.store
+        return store.current if isinstance(store, LastingStore) else store
+
+    def table(self, species: str) -> Points | None:
+        """Return the points of a species, if it has positions."""
+        return self._tables.get(f"{POINTS}{species}/position/x")
 
     def variables(self) -> Collection[str]:
         return self._shapes.keys()

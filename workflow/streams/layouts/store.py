@@ -164,7 +164,7 @@ class LastingStore:
     """
 
     def __init__(self, store: Store, names: Collection[str], kept: dict[str, KeptArray]) -> None:
-        self._store = store
+        self.current = store
         found = {name: info for name in sorted(names) if (info := store.info(name))}
         arrays = store.fetch([(name, whole(info.shape)) for name, info in found.items()])
         for (name, info), array in zip(found.items(), arrays, strict=True):
@@ -172,25 +172,25 @@ class LastingStore:
         self._kept = dict(kept)
 
     def names(self) -> Collection[str]:
-        return self._store.names()
+        return self.current.names()
 
     def info(self, name: str) -> ArrayInfo | None:
-        return self._kept[name].info if name in self._kept else self._store.info(name)
+        return self._kept[name].info if name in self._kept else self.current.info(name)
 
     def attributes_of(self, owner: str) -> dict[str, Any]:
         kept = self._kept.get(owner)
-        return kept.attributes if kept else self._store.attributes_of(owner)
+        return kept.attributes if kept else self.current.attributes_of(owner)
 
     def texts(self, name: str) -> Array | None:
-        return self._store.texts(name) if supports(self._store, HasTexts) else None
+        return self.current.texts(name) if supports(self.current, HasTexts) else None
 
     def spans(self, variable: str) -> list[Span]:
         kept = self._kept.get(variable)
-        return kept.spans if kept else self._store.spans(variable)
+        return kept.spans if kept else self.current.spans(variable)
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         others = [selection for selection in wanted if selection[0] not in self._kept]
-        read = iter(self._store.fetch(others) if others else ())
+        read = iter(self.current.fetch(others) if others else ())
         return [
             np.array(self._kept[name].values[slices(span)]) if name in self._kept else next(read)
             for name, span in wanted

@@ -195,7 +195,7 @@ class Iteration:
             return [self._dropped(box, f"missing: {missing}") for box in boxes]
         try:
             units = {component: self.contents.unit(component) for component in components}
-            dimensions = self.contents.dimensions(components)
+            dimensions = self.meshes.other_grids(components) | self.contents.dimensions(components)
             plans = [self._plan(components, box, draw) for box in boxes]
             fetched = iter(self._fetch(plans))
             gathered = self._gather(plans)

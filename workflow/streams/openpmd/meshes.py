@@ -24,7 +24,7 @@ from workflow.off_grid import are_indices
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
 from workflow.streams.openpmd.step import Span, read_attribute
-from workflow.types import Array, Box, Domain, Grid, Unit
+from workflow.types import Array, Box, Dimension, Domain, Grid, Unit
 
 REFINED = re.compile(r"_lvl[1-9]\d*$")  # suffix of the meshes of finer levels
 WRONG_BEFORE = 2  # major IO version of PIConGPU
@@ -130,6 +130,15 @@ class Meshes:
             ),
             reverse=True,
         )
+
+    def other_grids(self, components: Sequence[str]) -> dict[str, tuple[Dimension, ...]]:
+        """Return the dimensions of the meshes, if some of them are coarser than others."""
+        grids = {
+            c.partition("/")[0]: self.lattice(c) for c in components if self.contents.is_mesh(c)
+        }
+        if len({grid.spacing for grid in grids.values() if grid}) < 2:
+            return {}
+        return {mesh: grid.domain().dimensions() for mesh, grid in grids.items() if grid}
 
     def is_divided(
         self, lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None

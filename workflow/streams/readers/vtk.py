@@ -9,22 +9,19 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.files.names import NUMBER, is_glob, names_give_order
 from workflow.streams.files.queue import FileQueue, fingerprint
-from workflow.streams.layouts.formats import missing_package
 from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.readers.arrays import REOPEN_S
 from workflow.streams.readers.step_reader import NextStep, StepReader
-
-if TYPE_CHECKING:
-    from workflow.streams.vtk.files import VtkFile
-    from workflow.streams.vtk.store import GraphCache, VtkStore
+from workflow.streams.vtk.purged import PurgedTimes
+from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
 
 SCANNED = 3  # outputs that show a file's records; the first one often lacks some
 
@@ -56,11 +53,13 @@ class VtkReader(StepReader):
         self._sequence = OutputSequence(layout, self._warnings, validate_every=validate_every)
         self._follows = idle_s is not None
         self._grows = self._follows and not self._files.is_series
-        self._file: VtkFile | None = None
+        self._file: RemoteFile | None = None
         self._waiting: deque[float | None] = deque()  # the times to read from that file
         self._taken = 0  # of its outputs
         self._taken_until = -math.inf  # the last of their times
-        self._graphs: GraphCache = {}
+        self._graphs = graph_cache()
+        case = openfoam_case(self._files.path) if self._grows else None
+        self._purged = case and PurgedTimes(case)
         self._checked_at = -math.inf  # when a growing file was last examined
         self._fingerprint: object = None  # that it had then
         self._last_failed = False
@@ -80,7 +79,7 @@ class VtkReader(StepReader):
         return NextStep(step=step, number=step.stamp.iteration, base=BASE)
 
     def _invalid(self, number: int, error: Exception) -> DataError:
-        names_file = str(self._files.path.parent) in str(error)
+        names_file = str(openfoam_case(self._files.path) or self._files.path.parent) in str(error)
         return IterationSkipped(str(error) if names_file else f"{self._files.path}: {error}")
 
     def _load(self, time: float | None) -> None:
@@ -90,7 +89,12 @@ class VtkReader(StepReader):
         number = None if self._sequence.layout.has_trajectories else self._number(file)
         self._taken += 1
         self._taken_until = math.inf if time is None else time
-        store = read_store(file, time, self._graphs)
+        require = self._purged.require if self._purged and time else lambda time: None
+        require(time or 0.0)
+        try:
+            store = VtkStore(file, time, self._graphs)
+        finally:
+            require(time or 0.0)  # VTK would have returned the bare mesh
         self._count_bytes_of(store)
         self._sequence.load(store, alone=False, new_file=is_first, number=number)
         if not self._sequence:
@@ -98,7 +102,7 @@ class VtkReader(StepReader):
                 raise self._sequence.outputs.nothing_declared()
             warn_once(str(file.path), "its first output lacks the layout's arrays, and is skipped")
 
-    def _number(self, file: VtkFile) -> int | None:
+    def _number(self, file: RemoteFile) -> int | None:
         """Return the number of the next output. Unreadable ones count, so that they leave a gap."""
         if not self._files.is_series:
             return self._taken
@@ -143,7 +147,7 @@ class VtkReader(StepReader):
         return bool(self._waiting)
 
     def _queue(self, path: Path, *, held_back: int) -> None:
-        self._file = open_file(path)
+        self._file = RemoteFile(path, self._file.decomposed if self._file and self._taken else None)
         earlier = sum((t or 0.0) <= self._taken_until for t in self._file.times)
         has_gone_back = (self._file.times[-1] or 0.0) < self._taken_until < math.inf
         if self._grows and self._taken and (has_gone_back or earlier > self._taken):
@@ -152,30 +156,18 @@ class VtkReader(StepReader):
                 f"the solver has gone back before the time {self._taken_until:g}, which was read. "
                 "Its repeated outputs are skipped, and a time window may span both attempts",
             )
-        complete = self._file.times[: len(self._file.times) - held_back]
-        self._waiting = deque(t for t in complete if (t or 0.0) > self._taken_until)
+        later: Sequence[float | None] = [
+            t for t in self._file.times if (t or 0.0) > self._taken_until
+        ]
+        if self._purged and None not in later:
+            later = self._purged.completed([t or 0.0 for t in self._file.times], self._taken_until)
+        self._waiting = deque(later[: len(later) - held_back])
 
     def _close_source(self) -> None:
         self._sequence.keep(0, 0)
         self._waiting.clear()
         self._count_bytes_of(None)
         self._file = None
-
-
-def open_file(path: Path) -> VtkFile:
-    """Raise ConfigError if PyVista is not installed, and DataError if it cannot open the file."""
-    try:
-        from workflow.streams.vtk.files import VtkFile
-    except ImportError as e:
-        raise missing_package(path, "pyvista") from e
-    return VtkFile(path)
-
-
-def read_store(file: VtkFile, time: float | None, graphs: GraphCache) -> VtkStore:
-    """Return the output at one of a file's times. Raise DataError if it cannot be read."""
-    from workflow.streams.vtk.store import VtkStore
-
-    return VtkStore(*file.read(time), graphs)
 
 
 def in_order(pattern: Path, files: Sequence[Path]) -> list[Path]:

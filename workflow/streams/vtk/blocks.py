@@ -11,12 +11,15 @@ import numpy as np
 import pyvista
 from scipy import sparse
 from vtkmodules.vtkCommonDataModel import vtkGenericCell
+from vtkmodules.vtkFiltersGeometry import vtkGeometryFilter
 
+from workflow.errors import DataError
 from workflow.streams.layouts.store import NUMERIC
 from workflow.types import Array
 
 GHOSTS = "vtkGhostType"
-DUPLICATE, HIDDEN_POINT, HIDDEN_CELL = 1, 2, 32  # its flags
+FOREIGN_POINT = 1 | 2  # its flags for a duplicate or hidden point
+FOREIGN_CELL = 1 | 8 | 32  # and for a duplicate, refined or hidden cell
 
 
 def leaves(dataset: Any, name: str = "") -> Iterator[tuple[str, Any]]:
@@ -47,8 +50,11 @@ class Block:
     @classmethod
     def of(cls, name: str, dataset: Any) -> Block:
         grid = dataset.cast_to_unstructured_grid()
+        nodes = np.asarray(grid.cell_connectivity)
+        if nodes.size and not 0 <= nodes.min() <= nodes.max() < grid.n_points:
+            raise DataError("a cell has a point that does not exist")
         if GHOSTS in grid.cell_data:
-            is_own = np.asarray(grid.cell_data[GHOSTS]) & (DUPLICATE | HIDDEN_CELL) == 0
+            is_own = np.asarray(grid.cell_data[GHOSTS]) & FOREIGN_CELL == 0
             grid = grid if is_own.all() else grid.extract_cells(is_own)
         return cls(name, grid)
 
@@ -93,12 +99,31 @@ class Block:
         counts = np.diff(self.incidence.indptr).clip(min=1)
         return np.asarray(self.incidence @ self.points.astype(np.float64) / counts[:, None])
 
+    def normals(self, data: str) -> Array:
+        """Return the unit normals for "point_data" or "cell_data"; 0 unless this is a surface."""
+        normals = np.zeros((len(self.points if data == "point_data" else self.dimensions), 3))
+        if self.dimension == 2:
+            bare = self.bare()
+            getattr(bare, data)["row"] = np.arange(len(normals))
+            faces = vtkGeometryFilter()
+            faces.SetInputData(bare.extract_cells(self.dimensions == 2))
+            faces.Update()
+            surface: Any = pyvista.wrap(faces.GetOutput())
+            found = getattr(surface.compute_normals(consistent_normals=False), data)
+            normals[found["row"]] = found["Normals"]
+        return normals
+
+    def bare(self) -> Any:
+        """Return the grid without its arrays."""
+        bare = pyvista.UnstructuredGrid()
+        bare.copy_structure(self.grid)
+        return bare
+
     def sides(self) -> Array:
         """Return the pairs of points (pairs, 2) that an edge of a cell joins."""
         if not self.dimension:
             return np.zeros((0, 2), np.int64)
-        bare = pyvista.UnstructuredGrid()
-        bare.copy_structure(self.grid)
+        bare = self.bare()
         bare.point_data["row"] = np.arange(len(self.points))
         edges = bare.extract_all_edges()
         return np.asarray(edges.point_data["row"])[np.reshape(edges.lines, (-1, 3))[:, 1:]]

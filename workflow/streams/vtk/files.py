@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import numpy as np
 import pyvista
@@ -18,6 +19,7 @@ from vtkmodules.vtkIOLegacy import vtkDataSetReader
 
 from workflow.errors import DataError
 from workflow.streams.files.libraries import openfoam_case
+from workflow.streams.vtk.blocks import GHOSTS, leaves, numeric_arrays
 
 TIME_FIELDS = ("TimeValue", "TIME", "Time", "time")
 SURPLUS = "987654321"
@@ -31,12 +33,19 @@ class VtkFile:
 
     Attributes:
         times: The time of each, in increasing order; [None] if the reader lists none.
+        decomposed: Whether an OpenFOAM case is read rank by rank, which orders its cells
+            differently. Unless that is given, the form with more times is used.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, decomposed: bool | None = None) -> None:
         self.path = path
-        with _checked(path):
-            self._reader = _open(path)
+        case = openfoam_case(path)
+        by_rank = _count_times(case / "processor0") if case else 0
+        if decomposed is None:
+            decomposed = case is not None and by_rank > _count_times(case)
+        self.decomposed = decomposed and by_rank > 0
+        with _checked():
+            self._reader = _open_case(path, case, self.decomposed) if case else _open(path)
             self.times: list[float | None] = [*self._listed_times()] or [None]
 
     def _listed_times(self) -> list[float]:
@@ -48,10 +57,19 @@ class VtkFile:
         times = information.Get(vtkStreamingDemandDrivenPipeline.TIME_STEPS()) or ()
         return sorted(times) if len(times) > 1 else []  # the legacy reader always lists 0
 
+    def name_of(self, time: float | None) -> str:
+        """Return the files of an output, for messages."""
+        listed = self._files_at(time)
+        return f"{self.path} ({', '.join(listed[:8])})" if listed else str(self.path)
+
+    def _files_at(self, time: float | None) -> list[str]:
+        is_index = isinstance(self._reader, pyvista.PVDReader)
+        return [one.path for one in self._reader.datasets if one.time == time] if is_index else []
+
     def read(self, time: float | None) -> tuple[Any, float | None]:
         """Return the dataset of one of the `times`, and its time if the file states one."""
         reader = self._reader
-        with _checked(self.path):
+        with _checked():
             if time is not None and isinstance(reader, pyvista.TimeReader):
                 reader.set_active_time_value(time)
             elif len(self.times) > 1:
@@ -59,12 +77,31 @@ class VtkFile:
             dataset = reader.read()
             if self.path.suffix == ".vtk" and _is_cut_short(self.path):
                 raise DataError("it is truncated")
+            files = [self.path.parent / name for name in self._files_at(time)] or [self.path]
+            for file, (_, grid) in zip(files, leaves(dataset), strict=False):
+                if file.suffix in (".pvti", ".pvtr"):
+                    _take_from_owners(grid, file)
         return dataset, _time_of(dataset) if time is None else time
 
 
+def _take_from_owners(grid: Any, index: Path) -> None:
+    """Where the pieces of a grid overlap, VTK may have taken one's ghosts. Replace them."""
+    for data, extra in (("point_data", 1), ("cell_data", 0)):
+        arrays = numeric_arrays(getattr(grid, data))
+        for entry in ElementTree.parse(index).iter("Piece") if GHOSTS in arrays else ():
+            piece: Any = pyvista.read(index.parent / entry.attrib["Source"])
+            (first, last), (low, high) = (
+                np.reshape(g.GetExtent(), (3, 2))[::-1].T for g in (grid, piece)
+            )
+            places = np.indices((high - low + extra).clip(min=1)).reshape(3, -1).T + low - first
+            own = numeric_arrays(getattr(piece, data))
+            is_own = own[GHOSTS] & 1 == 0
+            rows = np.ravel_multi_index(places[is_own].T, (last - first + extra).clip(min=1))
+            for name, array in arrays.items():
+                array[rows] = own[name][is_own]
+
+
 def _open(path: Path) -> Any:
-    if (case := openfoam_case(path)) is not None:
-        return _open_case(path, case)
     reader = pyvista.get_reader(path)
     if isinstance(reader, pyvista.ExodusIIReader):
         exodus = reader.reader
@@ -75,10 +112,10 @@ def _open(path: Path) -> Any:
     return reader
 
 
-def _open_case(path: Path, case: Path) -> Any:
+def _open_case(path: Path, case: Path, decomposed: bool) -> Any:
     """Read the values that the solver computed: on the cells, and on the faces of the patches."""
     reader = pyvista.POpenFOAMReader(path)
-    if _count_times(case / "processor0") > _count_times(case):
+    if decomposed:
         reader.case_type = "decomposed"
     elif _count_times(case) < 2 and any(case.glob("processors[0-9]*")):
         raise DataError("its output is collated. Run the solver with -fileHandler uncollated")
@@ -105,7 +142,7 @@ def _time_of(dataset: Any) -> float | None:
 
 
 @contextmanager
-def _checked(path: Path) -> Iterator[None]:
+def _checked() -> Iterator[None]:
     """Raise DataError for VTK's errors. After one, its readers return what they have so far."""
     failure: Exception | None = None
     with _messages() as messages:
@@ -116,7 +153,7 @@ def _checked(path: Path) -> Iterator[None]:
     errors = [*filter(FATAL.search, messages)]
     if errors or failure:
         cause = " ".join(ORIGIN.sub("", str(errors[0] if errors else failure)).split()).rstrip(".")
-        raise DataError(f"{path} cannot be read: {cause}.") from failure
+        raise DataError(cause) from failure
 
 
 @contextmanager

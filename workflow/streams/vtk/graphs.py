@@ -48,6 +48,7 @@ def structure_of(blocks: Sequence[Block]) -> str:
     for i, block in enumerate(blocks):
         key = f"{i} {block.name} {len(block.points)} {_has_values(block)}"
         arrays |= {key: block.incidence.indices, f"{key} starts": block.incidence.indptr}
+        arrays[f"{key} ids"] = _global_ids(block)
     return digest_of(arrays)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
@@ -21,6 +22,8 @@ class Draft:
         notes: Assumptions that the user should check.
         reasons: Why arrays were left out, where there is more to say than that they were.
         prescribed: For `transforms.graph:Graph`.
+        targets: The records and parameters that are the results of steady designs.
+        cases: The runs of a steady solver, of which only the last outputs count.
     """
 
     keys: dict[str, Any] = field(default_factory=dict)
@@ -28,6 +31,8 @@ class Draft:
     notes: list[str] = field(default_factory=list)
     reasons: dict[str, str] = field(default_factory=dict)
     prescribed: dict[str, list[str]] = field(default_factory=dict)
+    targets: list[str] = field(default_factory=list)
+    cases: list[Path] = field(default_factory=list)
 
     def section(self, *path: str) -> dict[str, Any]:
         """Return a nested mapping of `keys`, creating it if needed."""

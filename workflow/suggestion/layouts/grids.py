@@ -163,6 +163,11 @@ def choose_axes(
 ) -> list[str]:
     """Return the axes of the main array. Raise ConfigError unless there is exactly one reading."""
     entry, shown = survey.arrays[main], main.replace(NUMBER, "N")
+    if {"number", "time", "step"} <= set(entry.info.dimensions):
+        raise ConfigError(
+            f"{survey.path} has ensemble members of forecasts with several starts, but only one "
+            "axis can count trajectories. Put each start or each member into a file of its own."
+        )
     options = readings(entry, survey.arrays, times=times, needs_time=needs_time)
     if len(options) > 1:  # another array may show where the grid ends
         options = [axes for axes in options if _has_sibling(survey, entry, axes)] or options

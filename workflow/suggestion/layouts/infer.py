@@ -13,7 +13,7 @@ import numpy as np
 from pydantic import ValidationError
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.files.foreign import RECIPE
+from workflow.streams.files.foreign import FLUENT, RECIPE, foreign_format
 from workflow.streams.files.names import glob_files, is_glob
 from workflow.streams.files.series import PATTERN
 from workflow.streams.layouts.fields import decreases
@@ -29,6 +29,8 @@ from workflow.suggestion.layouts.meshes import refuse_other_mesh, refuse_xdmf_me
 from workflow.suggestion.layouts.names import PARTS
 from workflow.suggestion.layouts.vtk import prefers_vtk, vtk_draft
 
+OF_FLUENT = re.compile(r"results/[^/]+/phase-|meshes/[^/]+/(nodes/coords|faces/c0)/")
+
 
 @dataclass(frozen=True, kw_only=True)
 class InferredLayout:
@@ -38,6 +40,7 @@ class InferredLayout:
         time_resolution_s: The precision of the stored times, or 0.
         adaptive: The solver records the size of its steps, as those do that adapt it.
         prescribed: For `transforms.graph:Graph`.
+        targets, cases: See `Draft`.
     """
 
     layout: SourceLayout
@@ -47,6 +50,8 @@ class InferredLayout:
     time_resolution_s: float = 0.0
     adaptive: bool = False
     prescribed: dict[str, list[str]] = field(default_factory=dict)
+    targets: list[str] = field(default_factory=list)
+    cases: list[Path] = field(default_factory=list)
 
 
 def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> InferredLayout:
@@ -60,14 +65,18 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
         DataError: It cannot be read.
     """
     if prefers_vtk(path, engine):
-        if axes is not None:
-            raise ConfigError(f"{path} describes its own mesh. Remove --axes.")
+        if axes not in (None, ["time"], ["trajectory"]):
+            raise ConfigError(
+                f"{path} describes its own mesh. Remove --axes, or give only time or trajectory."
+            )
         try:
-            return _completed(path, engine, *vtk_draft(path, engine))
+            return _completed(path, engine, *vtk_draft(path, engine, *axes or ()))
         except DataError:
             if engine != "netcdf":  # VTK is stricter about Exodus than the convention below
                 raise
     survey = take_survey(path, engine)
+    if axes is None and any(map(OF_FLUENT.match, survey.arrays)):
+        raise foreign_format(path, FLUENT)
     known = (draft for convention in CONVENTIONS if axes is None and (draft := convention(survey)))
     if (draft := next(known, None)) is None:
         draft = _by_names_and_shapes(survey, axes)
@@ -82,9 +91,11 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     if (times := survey.arrays.get(draft.keys.get("time", ""))) and decreases(times.decoded):
         draft.notes.append("the time decreases, and the model predicts the next stored output")
     clock.replace_coarse_time(survey, draft)
-    if is_glob(path) and not (layout.time or layout.step or "files" in draft.keys):
+    if survey.series and not (layout.time or layout.step or "files" in draft.keys):
+        own = ",".join(max(layout.arrays(), key=lambda spec: len(spec.axes)).axes)
         draft.notes.append(
-            "the data has no time, so the files are read in the order of their names"
+            "the data has no time, so the files are read in the order of their names. If each is "
+            f"a steady design of its own, use --axes trajectory,{own}"
         )
     shapes = {name: entry.shape for name, entry in survey.arrays.items()}
     return replace(
@@ -112,6 +123,8 @@ def _completed(
         left_out=left_out,
         changes=changes,
         prescribed=draft.prescribed,
+        targets=draft.targets,
+        cases=draft.cases,
     )
 
 
@@ -209,7 +222,7 @@ def _are_parts(survey: Survey, layout: SourceLayout) -> bool:
 
 def _mark_static(draft: Draft, seen: Changes) -> None:
     """Make the records static that never change, and leave out those that cannot be paired."""
-    if max(seen.outputs.values()) < 2:
+    if max(seen.outputs.values()) < 2 or draft.cases:
         return
     tables = draft.keys.get("points", {})
     sections = {f"{name}/": table["records"] for name, table in tables.items() if "cells" in table}

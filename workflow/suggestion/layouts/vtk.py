@@ -5,22 +5,22 @@ from __future__ import annotations
 import importlib.util
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.files.libraries import VTK_CONTAINERS
+from workflow.streams.files.libraries import VTK_CONTAINERS, openfoam_case
 from workflow.streams.files.queue import existing_files
 from workflow.streams.layouts.fields import uniform_spacing
-from workflow.streams.readers.vtk import in_order, open_file, read_store
+from workflow.streams.readers.vtk import in_order
+from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
 from workflow.suggestion.layouts.draft import Draft, declare
 from workflow.types import Array
-
-if TYPE_CHECKING:
-    from workflow.streams.vtk.store import GraphCache, VtkStore
+from workflow.utils.commands import billow_command
 
 T = TypeVar("T")
 SAMPLED = 6  # outputs from the first to the last
@@ -30,6 +30,12 @@ BOOKKEEPING = re.compile(
     r"spectral\w*|bulk_\w*)[_ ]?(id|side)s?|rank|partition",
     re.I,
 )
+FLAGS = re.compile(
+    r"(.*[_ ])?(flags?|iblank|ghosts?)|is(patch|surface)|normals?|t_?coords|texture ?coordinates",
+    re.I,
+)
+GEOMETRY = re.compile(r"(node_?)?type|sdf|(wall_?|implicit_?|signed_?)?distance|area|volume", re.I)
+RESULTS = re.compile(r"drag|lift|force|moment|torque|loss|drop|efficiency|^c_?[dlm]$", re.I)
 
 
 def prefers_vtk(path: Path, engine: str) -> bool:
@@ -39,32 +45,74 @@ def prefers_vtk(path: Path, engine: str) -> bool:
     return path.suffix in VTK_CONTAINERS and importlib.util.find_spec("pyvista") is not None
 
 
-def vtk_draft(path: Path, engine: str) -> tuple[Draft, dict[str, tuple[int, ...]]]:
-    """Return a layout, and the shapes of the file's arrays.
+def vtk_draft(
+    path: Path, engine: str, files: str | None = None
+) -> tuple[Draft, dict[str, tuple[int, ...]]]:
+    """Return a layout, and the shapes of the file's arrays. `files` is the user's `--axes`.
 
     Raises:
         ConfigError: The files form no series, or have no values.
         DataError: None can be read.
     """
     draft = Draft()
-    stores = _sample(path, engine, draft)
+    stores = _sample(path, engine, draft, files)
+    steady = "files" in draft.keys and "time" not in draft.keys
     found = {place: _values(stores, place) for place in ("cells", "points")}
+    for name in (name for names in found.values() for name in names if _is_derived(stores, name)):
+        draft.reasons[name] = "a flag, or derived from other arrays"
+    found = {at: [n for n in names if n not in draft.reasons] for at, names in found.items()}
     changing = {place: [n for n in names if _changes(stores, n)] for place, names in found.items()}
     place = _place(changing if any(changing.values()) else found)
-    if not found[place]:
+    if not found[place] and not steady:
         raise ConfigError(f"{path} has a mesh, but no values on its points or cells.")
     for other, names in found.items():
         draft.reasons |= dict.fromkeys(names, f"on the {other}, but the model uses the {place}")
     for name in changing[place]:
-        if _arrays(stores, name)[-1].dtype.kind != "f":
+        if (
+            _arrays(stores, name)[-1].dtype.kind != "f"
+            and not steady
+            and _keeps_nodes(stores, name)
+        ):
             draft.reasons[name] = "integers that change, such as labels"
             found[place].remove(name)
-    if (axes := stores[-1].grid_axes(place)) is None:
-        _add_graph(draft, stores, place, found[place])
+    if (axes := stores[-1].ask("grid_axes", place)) is None:
+        _add_graph(draft, stores, place, found[place], steady=steady)
     else:
         _add_grid(draft, stores[-1], place, axes, found[place])
-    listed = (name for other in found for name in stores[-1].values_at(other))
+    if steady:
+        _add_design(draft, stores, changing[place])
+    listed = (name for other in found for name in stores[-1].ask("values_at", other))
     return draft, {name: info.shape for name in listed if (info := stores[-1].info(name))}
+
+
+def _is_derived(stores: Sequence[VtkStore], name: str) -> bool:
+    """Return whether an array is a flag, or the magnitude of another."""
+    vector = re.sub(r"(?i)[_ ]?magnitude$", "", name)
+    is_magnitude = vector != name and stores[-1].info(vector) is not None
+    return is_magnitude or bool(FLAGS.fullmatch(name.partition("/")[2]))
+
+
+def _keeps_nodes(stores: Sequence[VtkStore], name: str) -> bool:
+    """Return whether the mesh keeps its nodes, so that a change of values is one of the data."""
+    return not _changes(stores, f"{'points' if name.startswith('point') else 'cells'}/edges")
+
+
+def _add_design(draft: Draft, stores: Sequence[VtkStore], changing: Sequence[str]) -> None:
+    """Choose the targets of steady designs, and declare the numbers in which they differ."""
+    mesh = draft.keys.get("points", {}).get("mesh", {}).get("records")
+    for key, spec in (mesh or draft.keys.get("fields", {})).items():
+        spec.pop("static", None)  # a new design has nothing else
+        array = spec["array"]
+        is_result = array in changing and _arrays(stores, array)[-1].dtype.kind == "f"
+        if is_result and not GEOMETRY.fullmatch(key):
+            draft.targets.append(f"mesh/{key}" if mesh else key)
+    for name in stores[-1].ask("numbers"):
+        if _changes(stores, name) and not name.lower().startswith("field_data/time"):
+            declare(draft.section("parameters"), name, [])
+    results = [*filter(RESULTS.search, draft.keys.get("parameters", ()))]
+    draft.targets += results
+    if inputs := [name for name in draft.keys.get("parameters", ()) if name not in results]:
+        draft.notes.append(f"the model gets {', '.join(inputs)}; remove any that is a result")
 
 
 def _place(names: Mapping[str, Sequence[str]]) -> str:
@@ -73,36 +121,61 @@ def _place(names: Mapping[str, Sequence[str]]) -> str:
     return "cells" if points <= cells else "points"
 
 
-def _sample(path: Path, engine: str, draft: Draft) -> list[VtkStore]:
-    """Read some outputs of the first trajectory, and declare how the outputs are ordered."""
+def _is_steady_case(file: Path) -> bool:
+    case = openfoam_case(file)
+    schemes = case.glob("system/fvSchemes") if case else ()
+    return any(re.search(rb"default\s+steadyState", one.read_bytes()) for one in schemes)
+
+
+def _sample(path: Path, engine: str, draft: Draft, meaning: str | None) -> list[VtkStore]:
+    """Read some designs or outputs of one trajectory, and declare how the outputs are ordered."""
     files = existing_files(path, engine)
-    first = open_file(files[0])
-    if len(files) > 1 and len(first.times) > 1 and open_file(files[1]).times[0] == first.times[0]:
+    first = RemoteFile(files[0])
+    if meaning != "time" and _is_steady_case(files[0]):
+        draft.notes.append("the solver is steady, so its times are iterations")
+        draft.cases = files if len(files) > 1 else []
+    has_times = len(first.times) > 1 and not draft.cases
+    start_alike = has_times and len(files) > 1 and RemoteFile(files[1]).times[0] == first.times[0]
+    if meaning == "trajectory" or start_alike or draft.cases:
         draft.keys["files"] = "trajectories"
-        files = files[:1]
-    graphs: GraphCache = {}
+        files = files[:1] if has_times else files
+    init = partial(billow_command, "init", "--from", path, "--axes")
+    designs = f"If each file is a steady design of its own, use: {init('trajectory')}"
+    try:
+        files = files if "files" in draft.keys else in_order(path, files)
+    except ConfigError as e:
+        raise ConfigError(f"{e} {designs}") from e
+    graphs = graph_cache()
     stores: list[VtkStore] = []
     errors = []
-    for file in _spread(in_order(path, files)):
+    for file in _spread(files):
         try:
-            opened = first if file == first.path else open_file(file)
+            opened = first if file == first.path else RemoteFile(file)
             chosen = _spread(opened.times) if len(files) == 1 else opened.times[:1]
-            stores.extend(read_store(opened, time, graphs) for time in chosen)
+            chosen = opened.times[-1:] if draft.cases else chosen
+            stores.extend(VtkStore(opened, time, graphs) for time in chosen)
         except DataError as e:  # a running solver may be writing the last one
             errors.append(e)
     if not stores:
         raise errors[0]
     times = [float(time) for time in _arrays(stores, "time")]
+    if "files" in draft.keys and not has_times:
+        return stores
     if len(times) < len(stores):
-        draft.notes.append(
-            "the data has no time, so the files are read in the order of their names"
-        )
+        has_mesh = any(edges.size for edges in _arrays(stores, "points/edges"))
+        if meaning is None and has_mesh and _changes(stores, "points/position"):
+            raise ConfigError(
+                f"{path} has no times, and its files have different meshes.\n  {designs}\n"
+                f"  If they are a time series in the order of their names, use: {init('time')}"
+            )
+        note = "the data has no time, so the files are read in the order of their names"
+        draft.notes.append(note if meaning else f"{note}. {designs}")
     elif all(a < b for a, b in pairwise(times)):
         draft.keys["time"] = "time"
     else:
         raise ConfigError(
             f"{path}: the times of its files do not increase with their names. If each holds one "
-            "rank's part, give the .pvd or .pvtu files that list them."
+            f"rank's part, give the .pvd or .pvtu files that list them. {designs}"
         )
     return stores
 
@@ -118,12 +191,12 @@ def _arrays(stores: Sequence[VtkStore], name: str) -> list[Array]:
 
 
 def _values(stores: Sequence[VtkStore], place: str) -> list[str]:
-    names = (name for name in stores[-1].values_at(place) if _arrays(stores[-1:], name))
+    names = (name for name in stores[-1].ask("values_at", place) if _arrays(stores[-1:], name))
     return [name for name in names if not BOOKKEEPING.fullmatch(name.partition("/")[2])]
 
 
 def _changes(stores: Sequence[VtkStore], name: str, rows: Array | slice = slice(None)) -> bool:
-    first, *later = _arrays(stores, name)
+    first, *later = _arrays(stores, name) or [np.zeros(0)]
     return any(
         array.shape != first.shape or not np.array_equal(array[rows], first[rows], equal_nan=True)
         for array in later
@@ -144,7 +217,9 @@ def _add_grid(
             draft.notes.append(f"{name} is not evenly spaced, so the model gets it as a field")
 
 
-def _add_graph(draft: Draft, stores: Sequence[VtkStore], place: str, names: Sequence[str]) -> None:
+def _add_graph(
+    draft: Draft, stores: Sequence[VtkStore], place: str, names: Sequence[str], *, steady: bool
+) -> None:
     position, edges = f"{place}/position", f"{place}/edges"
     if not _arrays(stores[-1:], edges)[0].size:
         records = draft.section("points", "particles", "records")
@@ -157,11 +232,17 @@ def _add_graph(draft: Draft, stores: Sequence[VtkStore], place: str, names: Sequ
     records = draft.section("points", "mesh", "records")
     draft.section("points", "mesh").update(cells=edges, cell_type="line", start_index=0)
     declare(records, position, ["point", "component"], static=True, components=flat)
-    moves = _changes(stores, position)
-    if moves:
+    moves = steady or _changes(stores, position)
+    has_ids = not steady and len(_arrays(stores, f"{place}/id")) == len(stores)
+    if has_ids:
+        declare(records, f"{place}/id", ["point"], static=True)
+        draft.section("points", "mesh")["ghosts"] = f"{place}/duplicate"
+    if steady and np.ptp(_arrays(stores[-1:], f"{place}/normal")[0], axis=0)[axes].any():
+        declare(records, f"{place}/normal", ["point", "component"], components=flat)
+    if moves and not (steady or has_ids):
         draft.notes.append("the mesh moves, and the model gets its positions at the target's time")
     patches = {}
-    for name in stores[-1].patches_at(place):
+    for name in stores[-1].ask("patches_at", place):
         if not (mask := _arrays(stores, name)[-1]).all():
             declare(records, name, ["point"], f"on_{name.rpartition('/')[2]}", static=True)
             patches[f"mesh/{[*records][-1]}"] = mask != 0

@@ -37,7 +37,7 @@ from workflow.training.validation.comparisons import (
 )
 from workflow.training.validation.field_comparison import Regression
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.training.validation.neighbours import ReplaySearch
+from workflow.training.validation.neighbours import ReplaySearch, Search
 from workflow.training.validation.scoring import Normalisation
 from workflow.types import Sample
 from workflow.windows.steps import TARGET, step_shapes
@@ -193,7 +193,9 @@ class BaselineMonitor:
         self, step: int, comparison: Comparison | None, result: BaselineScores | None
     ) -> None:
         """Wait for any search that the final comparison needs, and record it."""
-        search = comparison.search() if isinstance(comparison, Posterior) else None
+        search: Search | None = comparison.search() if isinstance(comparison, Posterior) else None
+        if result is not None and isinstance(comparison, Regression):  # it reads all of replay
+            search = comparison.search(result)
         if result is not None and search is not None and self.replay is not None:
             result = result.including(self.replay.wait_for(search))
         self.record(step, result)

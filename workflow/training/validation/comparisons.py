@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 import numpy as np
@@ -46,7 +46,8 @@ class BaselineScores:
     def including(self, baselines: Mapping[str, float]) -> BaselineScores:
         """Return the scores with further baselines."""
         errors = {**self.baselines, **baselines}
-        return scores_of(self.metric, self.value, errors, self.floor, samples=self.samples)
+        scores = scores_of(self.metric, self.value, errors, self.floor, samples=self.samples)
+        return replace(scores, members=self.members)
 
 
 def scores_of(

@@ -11,16 +11,18 @@ from typing import Any
 
 import numpy as np
 
+from workflow import ragged
 from workflow.cell_weights import CellWeights
 from workflow.context_arrays import without_context
 from workflow.field_scores import TrueField, draws_differ, levels_differ
 from workflow.member_scores import Origin, by_member
 from workflow.stored import fetched
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
+from workflow.training.validation.nearest_design import DesignSearch
 from workflow.training.validation.scoring import Arrays
 from workflow.types import Array, Box
 from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import INPUT, single_step
+from workflow.windows.steps import INPUT, POSITIONS, single_step
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +61,8 @@ class Regression(Comparison):
         uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
         for box, (arrays, drawn) in zip(self.boxes, self._predictions(method, draws), strict=True):
             truth = arrays[self.target]
+            if self.weights.has_numbers:  # each is a uniform channel
+                truth, drawn = truth[:, None], drawn[..., None]
             guesses = {MODEL: drawn}
             if self.frames:
                 start = latest_frame(arrays[INPUT][None], self.frames, channels=len(truth))
@@ -83,6 +87,13 @@ class Regression(Comparison):
         samples = int(defined.any(axis=1).sum())
         scores = scores_of(metric, errors.pop(MODEL), errors, samples=samples)
         return replace(scores, members=self._by_member(relative))
+
+    def search(self, scores: BaselineScores) -> DesignSearch | None:
+        """Return the search for the nearest designs, if these are steady ones."""
+        if self.history or POSITIONS not in self.samples[0] or scores.metric.startswith("CRPS"):
+            return None
+        is_relative = scores.metric.startswith("VRMSE")
+        return DesignSearch(self.samples, self.normalisation, self.target, is_relative)
 
     def _by_member(self, errors: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Group the errors, each of which has one entry per sample."""
@@ -114,7 +125,7 @@ class Regression(Comparison):
         self, method: Callable[[Any], Any], draws: int
     ) -> Iterator[tuple[Arrays, Array]]:
         """Yield each sample's arrays and predictions (draws, ...), holding one batch at a time."""
-        size = self.normalisation.batch_size
+        size = self.normalisation.batch_size if ragged.are_alike(self.samples) else 1
         for first in range(0, len(self.samples), size):
             steps = [self._step(i) for i in range(len(self.samples))[first : first + size]]
             drawn = self._predict(method, [step for step in steps for _ in range(draws)])

@@ -25,6 +25,7 @@ from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.types import Member, Sample
 from workflow.windows import Instant, ModelStep
+from workflow.windows.steps import EDGES
 
 log = logging.getLogger(__name__)
 
@@ -156,7 +157,7 @@ class FixedSet:
             for sample in self._samples
         ]
         other = next((found for found in shapes if found != shapes[0]), None)
-        if other is not None and not chains.is_ragged(self._chain):
+        if other is not None and not (chains.is_ragged(self._chain) or EDGES in other):
             raise ConfigError(f"{KEY} needs samples of one shape, got {shapes[0]} and {other}.")
 
 

@@ -30,7 +30,7 @@ from workflow import stored
 from workflow.errors import CheckpointError, PayloadLost
 from workflow.ingest.detached import fetch_list
 from workflow.protocols import Normaliser
-from workflow.ragged import SHAPES, is_ragged, join, split
+from workflow.ragged import SHAPES, join, split
 from workflow.recipes import RawSamples
 from workflow.runtime.executor import Executor
 from workflow.score_units import Scoring
@@ -310,8 +310,7 @@ class HeldOutWindows:
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
             names += [name + SHAPES for name in names if f"data/{name}{SHAPES}" in state]
             data = {name: state[f"data/{name}"] for name in names}
-            stacked = ({name: array[i] for name, array in data.items()} for i in range(len(about)))
-            arrays = split(data) if is_ragged(data) else stacked
+            arrays = split(data)
             samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
             turns = [None] * len(sizes)
             if "places" in state:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -38,7 +39,14 @@ class Neighbours:
     truth: Array
 
 
-Found = Mapping[int, Neighbours | None]  # by shard
+Found = Mapping[int, Any]  # by shard
+
+
+class Search(Protocol):
+    """Is called with the state of each shard, and scores a baseline from the results."""
+
+    def __call__(self, state: Mapping[str, Array]) -> Any: ...
+    def score(self, found: Sequence[Any]) -> dict[str, float]: ...
 
 
 @dataclass(frozen=True)
@@ -69,6 +77,9 @@ class NeighbourSearch:
             quantiles=self._quantiles([clouds[row] for row in found.tolist()]),
             truth=self._quantiles([sample[self.cloud] for sample in self.samples]),
         )
+
+    def score(self, found: Sequence[Neighbours | None]) -> dict[str, float]:
+        return neighbour_score(found)
 
     def _features(self, raw: Arrays) -> Array:
         parts = [self.normalisation.normalise(name, array) for name, array in raw.items()]
@@ -103,25 +114,25 @@ class ReplaySearch:
         self._dispatcher = dispatcher
         self._shards = shards
 
-    def start(self, search: NeighbourSearch, take: Callable[[dict[str, float]], None]) -> None:
-        """Pass the `neighbour_score` to `take` once all shards have replied."""
+    def start(self, search: Search, take: Callable[[dict[str, float]], None]) -> None:
+        """Pass its score to `take` once all shards have replied."""
         calls = self._calls(search)
         found: dict[str, Found] = {}
 
         def collect(name: str, result: Found | Exception) -> None:
             found[name] = {} if isinstance(result, Exception) else result
             if len(found) == len(calls):
-                take(_score(found.values()))
+                take(_score(search, found.values()))
 
         for name, call in calls.items():
             handle = partial(collect, name)
             self._dispatcher.expect(call, handle, handle, raised=handle)
 
-    def wait_for(self, search: NeighbourSearch) -> dict[str, float]:
-        """Return the `neighbour_score`."""
-        return _score(gather_results(self._executor, self._calls(search)).values())
+    def wait_for(self, search: Search) -> dict[str, float]:
+        """Return its score."""
+        return _score(search, gather_results(self._executor, self._calls(search)).values())
 
-    def _calls(self, search: NeighbourSearch) -> dict[str, ActorFuture]:
+    def _calls(self, search: Search) -> dict[str, ActorFuture]:
         request = self._executor.keep(search)
         servers = dict.fromkeys(self._shards()[:MAX_SHARDS])
         return {
@@ -129,6 +140,6 @@ class ReplaySearch:
         }
 
 
-def _score(by_server: Iterable[Found]) -> dict[str, float]:
+def _score(search: Search, by_server: Iterable[Found]) -> dict[str, float]:
     by_shard = {part: one for found in by_server for part, one in found.items()}
-    return neighbour_score([by_shard[part] for part in sorted(by_shard)])
+    return search.score([by_shard[part] for part in sorted(by_shard)])

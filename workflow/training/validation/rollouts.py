@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
+from workflow import ragged
 from workflow.cell_weights import CellWeights
 from workflow.field_scores import TrueField
 from workflow.recipes import Deferred
@@ -44,6 +45,13 @@ class RolloutRequest(Deferred):
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutErrors | None:
         """Return the errors, or None if the output cannot be fed back."""
+        if not ragged.are_alike(self.samples):
+            pairs = zip(self.samples, self.boxes, strict=True)
+            each = (replace(self, samples=[one], boxes=[box]).apply(method) for one, box in pairs)
+            if not (found := [(one.model, one.persistence) for one in each if one]):
+                return None
+            model, persistence = np.mean(found, axis=0).tolist()
+            return RolloutErrors(model=model, persistence=persistence)
         errors = RolloutErrors(model=[], persistence=[])
         arrays = self.normalisation.gather(self.samples, self.history, 0)
         end = self.history * arrays[TARGET].shape[1]  # of the frames in the input

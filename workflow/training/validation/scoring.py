@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from typing import Any
 
-from workflow import stored
+from workflow import ragged, stored
 from workflow.context_arrays import with_parameters
 from workflow.protocols import Normaliser
 from workflow.recipes import Deferred, LazyWindows, RawSamples
@@ -60,9 +60,9 @@ class Normalisation:
 
 
 def stack(samples: Sequence[Arrays]) -> dict[str, Array]:
-    """Stack the arrays of one or more samples. Stored arrays remain stored."""
+    """Stack or join the arrays of one or more samples. Stored arrays remain stored."""
     samples = [with_parameters(sample, samples[0]) for sample in samples]
-    return {name: stored.stack([sample[name] for sample in samples]) for name in samples[0]}
+    return ragged.combine(samples)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,10 +9,14 @@ A regular grid has its arrays in the order z, y, x, without axes of one entry, a
     points/position        (nodes, 3)
     points/edges           (edges, 2)
     points/boundary/NAME   (nodes,), 1 on that patch and 0 elsewhere
+    points/normal          (nodes, 3), of surfaces
+    points/id              (nodes,), if the file has global numbers
+    points/duplicate       (nodes,), 1 where an earlier node has the same number
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from typing import Any
@@ -21,40 +25,42 @@ import numpy as np
 import pyvista
 
 from workflow.errors import DataError
-from workflow.streams.layouts.store import ArrayInfo, FileStore
 from workflow.streams.openpmd.schema import AXES
 from workflow.streams.vtk import graphs
 from workflow.streams.vtk.blocks import (
+    FOREIGN_CELL,
+    FOREIGN_POINT,
     GHOSTS,
-    HIDDEN_CELL,
-    HIDDEN_POINT,
     Block,
     leaves,
     numeric_arrays,
 )
+from workflow.streams.vtk.files import VtkFile
 from workflow.types import Array
 
 DATA = {"points": "point_data", "cells": "cell_data"}  # by place
+POSITION = "billow position"
+GLOBAL_ID = re.compile(r"(vtk)?global_?(node|point|cell|element)?_?ids?", re.I)
 GraphCache = dict[str, tuple[str, graphs.Graph]]  # by place, with its structure
 
 
-class VtkStore(FileStore):
+class DatasetArrays:
     """The arrays of one output. A graph is built only if one of its arrays is asked for.
 
     Args:
-        dataset: What a reader of PyVista returns.
-        time: Its time.
+        file: Has the output.
+        time: One of its times.
         cache: Pass the same dict for all outputs of a source.
 
     Raises:
         DataError: The dataset is empty.
     """
 
-    def __init__(self, dataset: Any, time: float | None, cache: GraphCache) -> None:
-        super().__init__()
+    def __init__(self, file: VtkFile, time: float | None, cache: GraphCache) -> None:
+        dataset, time = file.read(time)
         self._leaves = list(leaves(dataset))
         if not self._leaves:
-            raise DataError("It has no points.")
+            raise DataError("it has no points")
         self._cache = cache
         self._vectors = _grid_vectors(self._leaves[0][1]) if len(self._leaves) == 1 else None
         fields = numeric_arrays(self._leaves[0][1].field_data)
@@ -80,6 +86,11 @@ class VtkStore(FileStore):
         data = DATA[place]
         names = (name for _, leaf in self._leaves for name in numeric_arrays(getattr(leaf, data)))
         return [f"{data}/{name}" for name in dict.fromkeys(names)]
+
+    def numbers(self) -> list[str]:
+        """Return the names of the field data that are single real numbers."""
+        arrays = ((n, a) for n, a in self._arrays.items() if n.startswith("field_data/"))
+        return [name for name, array in arrays if array.size == 1]
 
     def patches_at(self, place: str) -> list[str]:
         """Return the names of the arrays that mark the boundary patches of a graph."""
@@ -114,7 +125,7 @@ class VtkStore(FileStore):
         vectors = self._coordinates(place)
         shape = [len(vectors[axis]) for axis in self.grid_axes(place) or ()]
         arrays = numeric_arrays(getattr(self._leaves[0][1], DATA[place]))
-        flag = HIDDEN_CELL if place == "cells" else HIDDEN_POINT
+        flag = FOREIGN_CELL if place == "cells" else FOREIGN_POINT
         is_hidden = arrays[GHOSTS] & flag != 0 if GHOSTS in arrays else np.array(False)
         for name, array in arrays.items():
             values = np.where(is_hidden, np.nan, array.T).T if is_hidden.any() else array
@@ -144,19 +155,32 @@ class VtkStore(FileStore):
         for name, example in examples.items():
             of_block = partial(_values_or_nan, data, name, example.shape[1:])
             self._makers[f"{data}/{name}"] = partial(graph.gather, blocks, of_block)
+            everywhere = all(name in getattr(blocks[i], data) for i in graph.blocks)
+            if GLOBAL_ID.fullmatch(name) and everywhere:
+                ids = self._makers[f"{place}/id"] = self._makers[f"{data}/{name}"]
+                self._makers[f"{place}/duplicate"] = partial(_duplicates, ids)
+        self._makers[f"{place}/normal"] = partial(graph.gather, blocks, lambda b: b.normals(data))
 
-    def _describe(self, name: str) -> ArrayInfo | None:
-        array = self.array(name)
-        return None if array is None else ArrayInfo(shape=array.shape, dtype=array.dtype)
+    def geometry(self, place: str) -> Any:
+        """Return the dataset without patches and values, and with the `POSITION` of its nodes."""
+        highest = max(block.dimension for block in self._parts)
+        parts = []
+        for block in (block for block in self._parts if block.dimension == highest):
+            parts.append(block.bare())
+            positions = block.points if place == "points" else block.centres
+            getattr(parts[-1], DATA[place])[POSITION] = positions
+        if self._vectors is not None and parts[0].n_cells == self._leaves[0][1].n_cells:
+            parts[0] = self._leaves[0][1].copy()
+            parts[0].clear_data()
+            getattr(parts[0], DATA[place])[POSITION] = positions
+        return pyvista.MultiBlock(parts).combine() if parts[1:] else parts[0]
 
-    def attributes_of(self, owner: str) -> dict[str, Any]:
-        return {}
 
-    def _read(self, name: str, where: tuple[slice, ...]) -> Array:
-        return np.array(self._arrays[name][where], order="C")
-
-    def close(self) -> None:
-        """Do nothing: the dataset is in memory."""
+def _duplicates(read_ids: Callable[[], Array]) -> Array:
+    ids = read_ids()
+    is_later = np.ones(len(ids), np.uint8)
+    is_later[np.unique(ids, return_index=True)[1]] = 0
+    return is_later
 
 
 def _values_or_nan(data: str, name: str, row: tuple[int, ...], block: Block) -> Array:

@@ -1,0 +1,53 @@
+"""Make a loaded model's inputs from the last outputs in a file, which need not have its target."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from workflow.contract import DataContract
+from workflow.errors import DataError
+from workflow.inference.actor import applicable_stages
+from workflow.ingest import chain as chains
+from workflow.ingest.offline import each_frame
+from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.trained_chain import for_trained_model
+from workflow.ingest.unseen_data import read_simulations, source_config
+from workflow.protocols import Transform
+from workflow.transform_abilities import NamesParameters, supports
+from workflow.types import Dropped, Frame, Sample
+from workflow.windows import Instant, ModelStep
+
+
+def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]) -> Sample:
+    """Return the sample that follows the last output, or without a history that output's own.
+
+    Its arrays lack the channels of the parameters.
+
+    Raises:
+        DataError: The file gives no such sample.
+    """
+    chain = for_trained_model([stage for stage in chain if not supports(stage, NamesParameters)])
+    contract = DataContract.from_stored(about)
+    pipeline = Pipeline(chain, seed=0, contract=replace(contract, edge_length=0), where=path)
+    windows = pipeline.windows
+    span = (windows.history - 1) * windows.stride + 1 if windows and windows.history else 0
+    *_, series = read_simulations([path], chain, source_config(about), "file", contract=contract)
+    frames = [*deque(map(pipeline.admit, each_frame(series.iterations)), max(1, span))]
+    if windows and span:  # the latest output stands in for the unknown ones up to the target
+        frames += frames[-1:] * windows.stride
+        windows.step = ModelStep(tolerance=None).fixed(Instant(1, 0.0))
+    made: Sample | Dropped | None = None
+    for number, frame in enumerate(frames):
+        if not isinstance(frame, Frame):
+            raise DataError(f"{path}: {frame.reason}.")
+        if frame.box.index or (frame.member and frame.member.index):
+            raise DataError(f"{path} has several boxes or simulations. Use `billow infer`.")
+        frame = replace(frame, iteration=number, member=None)
+        made = chains.run(applicable_stages(pipeline.stages(frame), frame), frame, seed=0)
+    if not isinstance(made, Sample):
+        raise DataError(f"{path} gives no input: {made.reason if made else 'it has no output'}.")
+    return made

@@ -1,0 +1,140 @@
+"""GRIB files through cfgrib, with each field once and all fields at the same times."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import warnings
+import weakref
+from collections import Counter
+from collections.abc import Collection
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import cfgrib
+import numpy as np
+import xarray
+
+from workflow.errors import ConfigError
+from workflow.streams.layouts.store import warn_once
+from workflow.streams.layouts.xarray_store import Variables, XarrayStore, variables_of
+from workflow.types import Array
+
+START, STEP, VALID = "time", "step", "valid_time"  # in seconds, hours and seconds
+SPECTRAL = "holds spherical harmonics. Transform them to a grid, such as with `cdo sp2gp`"
+
+
+class GribStore(XarrayStore):
+    """A field is named "<kind of level>/<kind of step>/<name>", such as "surface/accum/tp".
+
+    Raises:
+        ConfigError: All fields are spherical harmonics.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        index = tempfile.mkdtemp()  # none is written beside the data
+        self._remove_index = weakref.finalize(self, shutil.rmtree, index, ignore_errors=True)
+        self._options = {"indexpath": f"{index}/{{short_hash}}", "errors": "raise"}
+        fields = self._open_fields(START, STEP)
+        if _follow_valid_time(fields.values()):
+            fields = self._open_fields(VALID)
+        self._absent: dict[str, dict[str, Array]] = {name: {} for name in fields}
+        for axis in (START, STEP, VALID):
+            self._align(fields, axis)
+        super().__init__(_with_shared_coordinates(fields), xarray.Dataset())
+
+    def _open_fields(self, *times: str) -> dict[str, Any]:
+        options = self._options | {"time_dims": times, "ignore_keys": ["dataType"]}
+        fields = {}
+        for dataset in cfgrib.xarray_store.open_variable_datasets(
+            str(self._path), options, decode_cf=False
+        ):
+            key = next(key for key in dataset if "GRIB_paramId" in dataset[key].attrs)
+            field = dataset.set_coords([other for other in dataset if other != key])[key]
+            name = f"{field.attrs.get('GRIB_typeOfLevel', 'other')}/{field.GRIB_stepType}/{key}"
+            if name in fields:
+                name += f"_{field.GRIB_paramId}_on_{field.GRIB_numberOfPoints}"
+            fields[name] = field
+        spectral = [name for name, field in fields.items() if field.GRIB_gridType == "sh"]
+        if len(spectral) == len(fields):
+            raise ConfigError(f"{self._path} {SPECTRAL}.")
+        for name in spectral:
+            warn_once(name, f"it is left out, since it {SPECTRAL}.")
+            del fields[name]
+        return fields
+
+    def _align(self, fields: dict[str, Any], axis: str) -> None:
+        """Give all times to the fields that lack less than half of them."""
+        own = {name: field[axis].values for name, field in fields.items() if axis in field.dims}
+        times = np.unique(np.concatenate([*own.values()] or [[]]))
+        for name, known in own.items():
+            if len(known) < len(times) < 2 * len(known) - 1:
+                self._absent[name][axis] = ~np.isin(times, known)
+                field = fields[name].isel({axis: np.searchsorted(known, times) % len(known)})
+                field = field.assign_coords({axis: (axis, times, field[axis].attrs)})
+                if axis != VALID:
+                    field[VALID] = field[VALID].copy(data=field[START] + 3600 * field[STEP])
+                fields[name] = field
+
+    def _read(self, name: str, where: tuple[slice, ...]) -> Array:
+        values = super()._read(name, where)
+        for axis, is_absent in self._absent.get(name, {}).items():
+            place = self._find(name)[0].dims.index(axis)
+            np.moveaxis(values, place, 0)[is_absent[where[place]]] = np.nan
+        return values
+
+    def _find(self, name: str) -> tuple[Any, tuple[str, ...]]:
+        is_current = name in self._variables or name.count("/") > 1
+        return super()._find(name) if is_current else self._released.get(name, (None, ()))
+
+    @cached_property
+    def _released(self) -> Variables:
+        """The variables by their names in earlier releases, which counted cfgrib's datasets."""
+        arguments: dict[str, Any] = {"backend_kwargs": self._options, "decode_cf": False}
+        with warnings.catch_warnings(action="ignore"):  # about future defaults
+            try:
+                return variables_of(cfgrib.open_dataset(str(self._path), **arguments))
+            except cfgrib.DatasetBuildError:
+                datasets = cfgrib.open_datasets(str(self._path), **arguments)
+        found: Variables = {}
+        counts = Counter[str]()
+        for dataset in datasets:
+            levels = (one.attrs.get("GRIB_typeOfLevel") for one in dataset.variables.values())
+            level = next(filter(None, levels), "other")
+            found |= variables_of(dataset, f"{level}{'_' * counts[level]}/")
+            counts[level] += 1
+        return {
+            name: one for name, one in found.items() if one[0].attrs.get("GRIB_gridType") != "sh"
+        }
+
+    def close(self) -> None:
+        self._remove_index()
+
+
+def _follow_valid_time(fields: Collection[Any]) -> bool:
+    """Return whether the fields are of different forecasts, and each has a time only once."""
+    timed = [field for field in fields if field[VALID].ndim] or fields
+    starts = {field[START].values.tobytes() for field in timed}
+    steps = {None if STEP in field.dims else float(field[STEP]) for field in timed}
+    is_unique = all(np.unique(field[VALID]).size == field[VALID].size for field in timed)
+    return is_unique and max(len(starts), len(steps)) > 1
+
+
+def _with_shared_coordinates(fields: dict[str, Any]) -> Variables:
+    """Give each coordinate's plain name to its longest version, and among those to the latest."""
+    versions = [pair for field in fields.values() for pair in field.coords.variables.items()]
+    versions.sort(key=lambda pair: (pair[1].size, pair[1].values.max()))
+    shared = {key: one for key, one in versions if one.ndim or key in (START, STEP, VALID)}
+    found: Variables = {
+        key: (one, tuple(axis if axis in shared else "" for axis in one.dims))
+        for key, one in shared.items()
+    }
+    for name, field in fields.items():
+        scales = dict.fromkeys(field.dims, "")
+        for axis in field.indexes:
+            scales[axis] = axis if shared[axis].equals(field[axis].variable) else f"{name}.{axis}"
+            found[scales[axis]] = field[axis].variable, (scales[axis],)
+        found[name] = field.variable, tuple(scales.values())
+    return found
