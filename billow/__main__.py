@@ -15,7 +15,7 @@ def main() -> int:
     except ImportError as e:
         sys.stderr.write(f"billow: {e}\n")
         return 2
-    from workflow.garbage import collection_paused
+    from workflow.utils.garbage import collection_paused
 
     with collection_paused():
         from workflow.cli.app import main as command_line

@@ -23,7 +23,7 @@ from learners.components.losses import kl_to_standard_normal
 from learners.score_units import convert, in_score_units
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.score_units import Units
+from workflow.scoring.score_units import Units
 
 SMALLEST_VARIANCE = 1e-8
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from learners.data.inputs import VALID
 from learners.score_units import as_tensor, convert
-from workflow import context_arrays
-from workflow.context_arrays import (
+from workflow.abilities import context_arrays
+from workflow.abilities.context_arrays import (
     MEAN,
     PARAMETER,
     SPACING,
@@ -26,7 +26,7 @@ from workflow.context_arrays import (
 )
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, parameters_of, suggest_name
-from workflow.score_units import Conversion, Units
+from workflow.scoring.score_units import Conversion, Units
 from workflow.types import Array
 from workflow.windows.steps import INPUT
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import math
 import os
 import sys
@@ -20,9 +19,9 @@ from torch.utils.data import IterableDataset, default_collate, get_worker_info
 from torch.utils.data._utils.collate import default_collate_fn_map
 
 from learners.data.inputs import VALID
+from workflow.abilities.ragged import is_ragged
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
 from workflow.protocols import Normaliser
-from workflow.ragged import is_ragged
 from workflow.types import Array, Key
 from workflow.utils.messages import Arrays, Channel
 
@@ -81,19 +80,6 @@ class TensorBatch(dict[str, torch.Tensor]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _make_batch, (dict(self), self.sample_keys, self.scaling, self.shapes, self.step)
-
-    def __iter__(self) -> Iterator[str]:
-        # `x, y = batch` would bind the names of the arrays, and fail only inside the network.
-        if not torch.compiler.is_compiling():
-            caller = sys._getframe(1)
-            operation, targets = caller.f_code.co_code[caller.f_lasti : caller.f_lasti + 2]
-            if dis.opname[operation] == "UNPACK_SEQUENCE" and targets > 1:
-                arrays = ", ".join(f"batch[{name!r}]" for name in self.keys())
-                raise DataError(
-                    "A batch is a dict of tensors, so it cannot be unpacked like a tuple. Write "
-                    f"`for batch in loader`, and use {arrays or 'its arrays by name'}."
-                )
-        return iter(self.keys())
 
     def to(self, *arguments: Any, **options: Any) -> TensorBatch:
         """Return the batch after `Tensor.to`. Only floating-point tensors change their type."""

@@ -37,11 +37,11 @@ from learners.state.buffers import Buffers
 from learners.state.layout import FlatLayout
 from learners.state.restrictions import refusal
 from learners.state.snapshots import WEIGHTS
+from workflow.abilities.model_abilities import supports
+from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
-from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
-from workflow.model_abilities import supports
 from workflow.protocols import LAST_STEP as LAST_STEP
 from workflow.protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update

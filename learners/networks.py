@@ -23,10 +23,10 @@ from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.runtime.failures import explain_failure
 from learners.state.snapshots import remember_constants, with_weights
-from workflow import ragged
-from workflow.context_arrays import HISTORY, STEP, without_context
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import HISTORY, STEP, without_context
+from workflow.abilities.model_abilities import ModelAttributes, Predicts, supports, takes_context
 from workflow.errors import ConfigError
-from workflow.model_abilities import ModelAttributes, Predicts, supports, takes_context
 from workflow.streams.global_state import numpy_state
 from workflow.types import Array
 from workflow.windows.steps import TARGET, count_steps

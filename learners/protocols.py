@@ -124,7 +124,7 @@ class EvaluableModel(Protocol):
     """Optional `Model` methods that `billow evaluate` uses; arrays are as in `losses`.
 
     A model needs at least one of `draw`, `predict` and `reconstruct`. Billow looks for each through
-    its protocol in `workflow.model_abilities`.
+    its protocol in `workflow.abilities.model_abilities`.
     """
 
     @property

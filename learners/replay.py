@@ -4,7 +4,7 @@ A sample that leaves the recent buffer becomes a candidate for the reservoir. Ad
 and sampling are set by the policies in learners/replay_policies.py. By default, the reservoir is a
 uniform random subset of all candidates and is sampled uniformly.
 
-A shard copies small samples, and keeps references to large ones; see `workflow.stored`. It serves
+A shard copies small samples, and keeps references to large ones; see `arrays.stored`. It serves
 both raw, in a recipe that the learner completes.
 """
 
@@ -29,14 +29,14 @@ from learners.protocols import (
     SamplingPolicy,
 )
 from learners.replay_policies import Uniform
-from workflow import stored
-from workflow.context_arrays import context_of, is_context, with_parameters
+from workflow.abilities.context_arrays import context_of, is_context, with_parameters
+from workflow.abilities.ragged import SHAPES, is_ragged, split
+from workflow.abilities.transform_abilities import Sampler
+from workflow.arrays import stored
+from workflow.arrays.stored import LOST
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
+from workflow.process.recipes import BatchRecipe, RawSamples
 from workflow.protocols import BatchLoss, Normaliser
-from workflow.ragged import SHAPES, is_ragged, split
-from workflow.recipes import BatchRecipe, RawSamples
-from workflow.stored import LOST
-from workflow.transform_abilities import Sampler
 from workflow.types import Array, Batch, Key, Sample
 from workflow.windows.steps import EDGES
 
@@ -64,7 +64,7 @@ class Shard:
         memory_bytes: Limit on sample data in memory, or None for no limit.
         folder: Where samples beyond `memory_bytes` are stored.
         digests: Whether to include the batch digest in each manifest.
-        ragged: Whether samples may differ in size and type; see `workflow.ragged`.
+        ragged: Whether samples may differ in size and type; see `workflow.abilities.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
         defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
     """
@@ -337,7 +337,12 @@ class Shard:
     # ------------------------------------------------------------ batches out
 
     def batch(
-        self, step: int, moments: Mapping[str, Array], losses: Sequence[BatchLoss] = ()
+        self,
+        step: int,
+        moments: Mapping[str, Array],
+        losses: Sequence[BatchLoss] = (),
+        *,
+        told: Any = (),
     ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
@@ -351,11 +356,12 @@ class Shard:
             step: Training step.
             moments: Normalisation statistics.
             losses: (keys, loss) of earlier batches, for loss-based policies.
+            told: The released name of `losses`.
 
         Returns:
             The manifest, and the `Batch` or its `BatchRecipe`.
         """
-        for keys, loss in losses:
+        for keys, loss in told or losses:
             self._learn(keys, loss)
         rng = np.random.default_rng(np.random.SeedSequence([self._seed, self._part, step]))
         slots, from_now = self._choose_slots(rng)

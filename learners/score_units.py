@@ -1,4 +1,4 @@
-"""Let a model take its validation loss in the units of `workflow.score_units`."""
+"""Let a model take its validation loss in the units of `workflow.scoring.score_units`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from workflow.score_units import Scoring, Units
+from workflow.scoring.score_units import Scoring, Units
 
 Terms = dict[str, Tensor]
 Calls = list[tuple[Tensor, Terms]]  # for `Scoring.window_loss` and `Scoring.as_trained`

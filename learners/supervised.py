@@ -36,10 +36,10 @@ from learners.networks import checked_terms, infer, seeded_rng
 from learners.runtime.compiled import unwrap_compiled
 from learners.score_units import can_convert, convert, in_score_units
 from learners.unet import UNet
-from workflow.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
-from workflow.score_units import Units
+from workflow.scoring.score_units import Units
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, TARGET
 

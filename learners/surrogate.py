@@ -49,20 +49,23 @@ from learners.networks import (
     seeded_rng,
 )
 from learners.supervised import Supervised
-from workflow import plugins, ragged
-from workflow.compat import canonical_specs
-from workflow.compat.stored_text import keep_stored_text
-from workflow.context_arrays import context_of, statistics, without_context
-from workflow.contract import DataContract
-from workflow.contract.comparison import mean_edge_length, mesh_differences
-from workflow.digests import digest_of, digest_of_weights
-from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.model_abilities import (
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import context_of, statistics, without_context
+from workflow.abilities.model_abilities import (
     ChangesHistory,
     ChoosesPrecision,
     ModelAttributes,
     wants_context,
 )
+from workflow.abilities.transform_abilities import DescribesUnits, supports
+from workflow.arrays.digests import digest_of, digest_of_weights
+from workflow.arrays.stored import is_intact
+from workflow.compat import canonical_specs
+from workflow.compat.stored_text import keep_stored_text
+from workflow.contract import DataContract
+from workflow.contract.comparison import mean_edge_length, mesh_differences
+from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
@@ -74,12 +77,11 @@ from workflow.state.checkpoint import (
     read_samples,
 )
 from workflow.state.source_facts import source_facts
-from workflow.stored import is_intact
-from workflow.transform_abilities import DescribesUnits, supports
 from workflow.types import Array
 from workflow.utils.commands import billow_command
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
+from workflow.utils.prefixes import under as under
 from workflow.windows.rollout import latest_frame, masked_like
 from workflow.windows.steps import EDGES, INPUT, MESH, POSITIONS, TARGET, single_step
 
@@ -874,8 +876,3 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
         return arrays, {**about, **{name: about[name] for name in required}}, graph
     except (ValueError, LookupError, TypeError, RecursionError) as e:
         raise CheckpointError(f"{path}: its header is damaged: {e!r}.") from e
-
-
-def under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the arrays whose keys start with `prefix`, without it."""
-    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}

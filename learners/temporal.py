@@ -16,7 +16,7 @@ from learners.components.legendre import LegendreMemory
 from learners.score_units import convert, in_score_units
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
-from workflow.score_units import Units
+from workflow.scoring.score_units import Units
 
 
 @dataclass(frozen=True, kw_only=True)

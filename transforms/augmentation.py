@@ -7,12 +7,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow import ragged, stored
-from workflow.context_arrays import context_of, without_context
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import context_of, without_context
+from workflow.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
+from workflow.arrays import stored
 from workflow.errors import ConfigError
+from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser, Transform
-from workflow.recipes import RawSamples
-from workflow.transform_abilities import KeepsReferences, RedrawsEvenly, supports
 from workflow.types import Array, Box, Frame, Sample
 from workflow.windows.steps import EDGES, step_shapes
 
@@ -21,7 +22,7 @@ ATTEMPTS = 16  # to find a part of a sample that has valid cells
 
 
 class Augmenter:
-    """Builds the batches of a replay shard; see `workflow.transform_abilities.Sampler`.
+    """Builds the batches of a replay shard; see `workflow.abilities.transform_abilities.Sampler`.
 
     Args:
         stages: The transforms. Their frames have only the arrays of a sample.

@@ -11,8 +11,8 @@ from typing import Self
 import numpy as np
 
 from transforms.normalise import ROUNDING, Float64, Moments, RunningNormaliser
+from workflow.arrays.stored import BLOCK, channel_moments, count_non_finite
 from workflow.errors import ConfigError, DataError
-from workflow.stored import BLOCK, channel_moments, count_non_finite
 from workflow.types import Array, Sample
 from workflow.windows.steps import INPUT, TARGET, single_step
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from transforms.fields import Coarsen, Crop, Patch, _FieldStage, autoregressive_stage
-from workflow.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
-from workflow.off_grid import is_off_grid
+from workflow.abilities.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
+from workflow.contract.off_grid import is_off_grid
 from workflow.protocols import Transform
 from workflow.types import Array, Frame
 from workflow.windows.steps import TARGET
@@ -18,7 +18,7 @@ from workflow.windows.steps import TARGET
 
 @dataclass(frozen=True, kw_only=True)
 class AddContext(_FieldStage):
-    """Add the time and its step, the cell size and the parameters; see `workflow.context_arrays`.
+    """Add the time and its step, the cell size and the parameters; see `abilities.context_arrays`.
 
     Attributes:
         history: Frames of the target at the start of the input.

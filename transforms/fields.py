@@ -2,7 +2,7 @@
 
 Their arrays have shape (channels, *grid) and SI units. The grid is in array order, (z, y, x), and
 so are all per-axis settings. Stages that change the grid apply to every field on it, before or
-after its channels are stacked; see also `workflow.off_grid`. NaN marks invalid cells.
+after its channels are stacked; see also `workflow.contract.off_grid`. NaN marks invalid cells.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ import numpy as np
 
 from transforms import meshes
 from transforms.invalid_cells import inspect_fields
-from workflow import stored
-from workflow import transform_abilities as abilities
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.transform_abilities import DeclaresDraws, supports
+from workflow.arrays import stored
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
 from workflow.protocols import Transform
-from workflow.transform_abilities import DeclaresDraws, supports
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
 from workflow.windows.division import Output

@@ -9,10 +9,10 @@ from functools import cached_property
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import DeclaresAugmentation, HasWindows, supports
 from workflow.errors import ConfigError
 from workflow.plugins import Call, parameters_of
 from workflow.protocols import Transform
-from workflow.transform_abilities import DeclaresAugmentation, HasWindows, supports
 from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)

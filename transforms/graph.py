@@ -16,13 +16,13 @@ from transforms.fields import NextStep, autoregressive_stage
 from transforms.invalid_cells import inspect_fields
 from transforms.neighbourhoods import EDGES, POSITIONS, NeighbourhoodSampler
 from transforms.normalise import Float64, Moments
+from workflow.abilities.model_abilities import ModelAttributes
+from workflow.abilities.transform_abilities import PassesMessages, Sampler, supports
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.contract.comparison import mean_edge_length
 from workflow.errors import ConfigError
-from workflow.model_abilities import ModelAttributes
 from workflow.plugins import MAX_REPEATS
 from workflow.protocols import Normaliser, Transform
-from workflow.transform_abilities import PassesMessages, Sampler, supports
 from workflow.types import Array, Frame
 from workflow.windows.steps import PRESCRIBED
 

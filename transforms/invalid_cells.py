@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow import scans
+from workflow.arrays import scans
 from workflow.types import Array, FieldSummary, Frame, Unit
 from workflow.windows.division import MIN_FILL
 

@@ -8,9 +8,9 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from workflow import scans
+from workflow.arrays import scans
+from workflow.contract.off_grid import is_off_grid
 from workflow.errors import ConfigError, DataError
-from workflow.off_grid import is_off_grid
 from workflow.types import Array, Frame
 from workflow.windows.steps import EDGES
 
@@ -150,7 +150,7 @@ def on_grid(frame: Frame) -> dict[str, Array]:
 
 
 def beside_grid(frame: Frame) -> dict[str, Array]:
-    """Return the arrays that `workflow.off_grid` describes."""
+    """Return the arrays that `workflow.contract.off_grid` describes."""
     return {name: array for name, array in frame.arrays.items() if is_off_grid(frame, name)}
 
 

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from scipy import sparse
 
-from workflow import ragged, stored
-from workflow.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.abilities.transform_abilities import HasScale
+from workflow.arrays import stored
+from workflow.arrays.digests import digest_of
 from workflow.contract.comparison import mean_edge_length
-from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
-from workflow.transform_abilities import HasScale
 from workflow.types import Array
 from workflow.windows.steps import EDGES as EDGES
 from workflow.windows.steps import POSITIONS as POSITIONS
@@ -91,7 +92,7 @@ class NeighbourhoodSampler:
     ) -> dict[str, Array]:
         """Return the normalised batch for raw arrays (samples, ...), which may be stored.
 
-        The subgraphs differ in size; see `workflow.ragged`. The target is NaN except on the seeds.
+        The subgraphs differ in size; see `abilities.ragged`. The target is NaN except on the seeds.
         `SEEDS` and `EDGE_LENGTH` are added.
 
         Raises:

@@ -122,7 +122,7 @@ class RunningNormaliser:
         return moments
 
     def for_scores(self) -> Self:
-        """See `workflow.transform_abilities.MeasuresScores`."""
+        """See `workflow.abilities.transform_abilities.MeasuresScores`."""
         other = replace(self, freeze_after=None)
         vars(other)["_warnings"] = _NoWarnings("")  # their advice is about the training data
         return other
@@ -194,7 +194,7 @@ class RunningNormaliser:
         return merged
 
     def merge_stacked(self, old: Moments, stacked: Moments) -> dict[str, Array] | None:
-        """See `workflow.transform_abilities.MergesStacked`."""
+        """See `workflow.abilities.transform_abilities.MergesStacked`."""
         before = int(old.get(SAMPLES, 0))
         added = stacked[SAMPLES].sum()
         freezes_meanwhile = before < (self.freeze_after or 0) < before + added

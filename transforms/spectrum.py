@@ -86,7 +86,7 @@ class LogSpectrum:
         return "never" if self.unit_si is None else "to SI"
 
     def with_unit(self, trained: float) -> LogSpectrum:
-        """See `workflow.transform_abilities.AdoptsUnit`."""
+        """See `workflow.abilities.transform_abilities.AdoptsUnit`."""
         return dataclasses.replace(self, unit_si=self.unit_si or trained)
 
     def needs(self) -> tuple[str, ...]:

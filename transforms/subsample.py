@@ -10,9 +10,9 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from workflow.arrays.ranges import RangeSampling, all_equal
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.ranges import RangeSampling, all_equal
 from workflow.types import EMPTY_SPECIES, Array, Dropped, Frame
 
 BLOCK = 32  # weights per partial sum

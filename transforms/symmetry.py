@@ -9,9 +9,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import HasWindows, Remembers, supports, taken_arrays
 from workflow.errors import ConfigError
 from workflow.protocols import Transform
-from workflow.transform_abilities import HasWindows, Remembers, supports, taken_arrays
 from workflow.types import Array, Frame
 
 

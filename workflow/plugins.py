@@ -29,11 +29,13 @@ from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from workflow import saved_objects
 from workflow.compat.keywords import current_keywords
 from workflow.compat.stored_text import StoredText
 from workflow.errors import ConfigError, add_context
-from workflow.habits import form_hint, habit_hint
+from workflow.utils import saved_objects
+from workflow.utils.habits import form_hint, habit_hint
+from workflow.utils.tracebacks import SHIPPED as SHIPPED
+from workflow.utils.tracebacks import shorten as shorten
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +50,6 @@ PLAIN = {  # clearer messages for some of pydantic's error types
     "dict_type": "must be a mapping of keys to values",
     "model_type": "must be a mapping of keys to values",
 }
-SHIPPED = ("learners", "transforms", "producers", "workflow")  # packages with built-in plug-ins
 MAX_COUNT = 10**9  # of steps, samples and other counts
 MAX_PARTICLES = 10**8  # in one sample or generated point cloud
 MAX_SIZE = 2**20  # of an axis: grid cells, frequencies, bins, layer width, samples of a batch
@@ -59,11 +60,6 @@ NUMBER = re.compile(r"[-+]?([0-9][0-9_]*(\.[0-9_]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?
 
 
 # ---------------------------------------------------------------- field values
-
-
-def shorten(text: str, limit: int = 240) -> str:
-    """Cut the middle out of a text that is too long for an error message."""
-    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"
 
 
 def show(value: object) -> str:

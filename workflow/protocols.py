@@ -14,7 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from workflow.ranges import Draw
+from workflow.arrays.ranges import Draw
 from workflow.types import (
     Array,
     Batch,
@@ -236,7 +236,7 @@ class Survey(Protocol):
 class Transform(Protocol):
     """One stage of the transform chain. The arrays that the stages produce form the `Sample`.
 
-    Its optional members are the protocols of `workflow.transform_abilities`.
+    Its optional members are the protocols of `workflow.abilities.transform_abilities`.
     """
 
     def needs(self) -> tuple[str, ...]:
@@ -270,7 +270,7 @@ class Normaliser(Protocol):
 
     Moments are measured in transform actors and merged in a fixed order. They are named arrays, so
     they can be transferred and checkpointed like any other state. Optional members are in
-    `workflow.transform_abilities`.
+    `workflow.abilities.transform_abilities`.
     """
 
     def measure(self, sample: Sample) -> Mapping[str, Array]:
@@ -378,7 +378,7 @@ class Learner(Protocol):
         ...
 
     def digest(self) -> str:
-        """Return `workflow.digests.digest_of_weights` of the current state."""
+        """Return `workflow.arrays.digests.digest_of_weights` of the current state."""
         ...
 
 

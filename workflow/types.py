@@ -20,8 +20,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from workflow.digests import digest_of
-from workflow.stored import is_stored
+from workflow.arrays.digests import digest_of
+from workflow.arrays.stored import is_stored
 
 Array = NDArray[Any]
 
@@ -368,7 +368,7 @@ class Frame(_ReadOnlyArrays):
         interval: The iterations and seconds between the simulation's outputs, once they repeat.
             For a joined frame, they are those of the secondary stream.
         fingerprint: Of its values as they were read, once the transforms have begun; see
-            `workflow.fingerprints`.
+            `workflow.scoring.fingerprints`.
         connectivity: A checksum of the edges, after `transforms.graph:Graph`.
     """
 
@@ -489,7 +489,7 @@ class _DigestOnDemand:
         vars(batch)["digest"] = value
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, init=False)
 class Batch(_ReadOnlyArrays):
     """A micro-batch: the input for one gradient.
 
@@ -510,6 +510,22 @@ class Batch(_ReadOnlyArrays):
     from_now: int
     seed: int
     digest: str = _DigestOnDemand()  # type: ignore[assignment]
+
+    def __init__(
+        self,
+        *,
+        step: int,
+        part: int,
+        arrays: Mapping[str, Array],
+        sample_keys: tuple[Key, ...] = (),
+        from_now: int,
+        seed: int,
+        digest: str = "",
+        rows: tuple[Key, ...] | None = None,  # the released name of `sample_keys`
+    ) -> None:
+        vars(self).update(step=step, part=part, arrays=arrays, from_now=from_now, seed=seed)
+        vars(self).update(sample_keys=sample_keys if rows is None else rows, digest=digest)
+        self.__post_init__()
 
 
 @dataclass(frozen=True, kw_only=True)

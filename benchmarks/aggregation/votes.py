@@ -37,7 +37,7 @@ from benchmarks.simulators.voting import SimulatedRun, StepFaults
 from learners.attacks import SignFlip
 from learners.reducers import median
 from learners.reducers.voted import VotedReducer
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.types import Gradient
 from workflow.votes.evidence import Evidence
 from workflow.votes.poll import majority

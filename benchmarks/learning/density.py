@@ -26,7 +26,7 @@ from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
-from workflow.scores import quantiles
+from workflow.scoring.scores import quantiles
 from workflow.types import Array, Hosting, Sample
 
 CONFIG = EXAMPLES_FOLDER / "khi-laptop.yaml"

@@ -40,7 +40,7 @@ from workflow.evaluation.evaluate import make_samples
 from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.evaluation.trained import TrainedRun, find_trained_run
 from workflow.ingest import chain as chains
-from workflow.scores import crps, quantiles
+from workflow.scoring.scores import crps, quantiles
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.journal import read_journal
 from workflow.types import Array, Box, Frame, Sample, Unit

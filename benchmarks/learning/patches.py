@@ -21,7 +21,7 @@ from torch import nn
 import billow
 from benchmarks.common.rows import row, show
 from learners.surrogate import assemble, contents
-from workflow.field_scores import vrmse
+from workflow.scoring.field_scores import vrmse
 from workflow.types import Array
 
 CELLS = 256  # along each axis

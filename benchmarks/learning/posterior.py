@@ -30,7 +30,7 @@ from learners.posterior import MAX_INPUT, CalibratedInversion
 from transforms.normalise import RunningNormaliser
 from transforms.symmetry import Mirror
 from workflow.errors import ConfigError
-from workflow.scores import crps, quantiles
+from workflow.scoring.scores import crps, quantiles
 from workflow.types import Array, Sample
 
 STEPS, FOLDS, ELECTRONS = 600, 5, 2048

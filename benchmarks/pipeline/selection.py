@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.common.rows import row, show
 from transforms.select import Boxes
-from workflow.ingest.transform_actor import TransformActor
+from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
 

@@ -22,7 +22,7 @@ from benchmarks.simulators.byzantine import (
     WorkerTask,
 )
 from learners.reducers import mean
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.protocols import Rule
 from workflow.types import Array
 from workflow.votes.ballots import Ballot

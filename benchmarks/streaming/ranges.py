@@ -27,10 +27,10 @@ import numpy as np
 from benchmarks.common.processes import ROOT
 from benchmarks.common.rows import row, show
 from workflow import streams
+from workflow.arrays.ranges import Draw, RangeSampling, select_ranges
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.planning.plan import plan
-from workflow.ranges import Draw, RangeSampling, select_ranges
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
 
 WANTED = 30_000  # electrons of a box: what the Artificial Scientist keeps of 166,000

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from producers import units
-from workflow.digests import digest_of_weights
+from workflow.arrays.digests import digest_of_weights
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series
 
 SPECIES = {"e": -1.0, "i": 1.0}  # and their charge

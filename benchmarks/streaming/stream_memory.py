@@ -22,7 +22,7 @@ import numpy as np
 from benchmarks.common.processes import ROOT, call
 from benchmarks.streaming.stream_case import Repeated
 from workflow import streams
-from workflow.ingest.transform_actor import TransformActor
+from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.streams.sst.contact import Contact
 from workflow.types import Frame, StreamState
 

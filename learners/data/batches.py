@@ -13,9 +13,9 @@ import numpy as np
 import torch
 
 from learners.data.prefetch import has_nan, prefetcher
-from workflow.ragged import is_ragged
-from workflow.recipes import BatchRecipe, RawSamples, arrays_of
-from workflow.stored import any_stored
+from workflow.abilities.ragged import is_ragged
+from workflow.arrays.stored import any_stored
+from workflow.process.recipes import BatchRecipe, RawSamples, arrays_of
 from workflow.types import Array, Batch
 from workflow.utils.processes import run_in_background
 

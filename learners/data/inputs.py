@@ -12,8 +12,8 @@ from torch.utils._pytree import tree_map
 
 from learners.data.batches import GatheredArray
 from learners.data.prefetch import DeviceCopy
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.errors import DataError
-from workflow.model_abilities import ModelAttributes
 from workflow.types import Array
 from workflow.windows.steps import INPUT, TARGET
 

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from workflow.context_arrays import without_context
-from workflow.recipes import BatchRecipe, RawSamples, arrays_of
-from workflow.stored import count_non_finite, is_stored
+from workflow.abilities.context_arrays import without_context
+from workflow.arrays.stored import count_non_finite, is_stored
+from workflow.process.recipes import BatchRecipe, RawSamples, arrays_of
 from workflow.types import Array, Batch
 
 

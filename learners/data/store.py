@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
-from workflow.ragged import combine, join
+from workflow.abilities.ragged import combine, join
+from workflow.arrays import stored
 from workflow.types import Array
 
 FIRST_BYTES = 2**28  # of address space that a store without a limit reserves at first
@@ -118,11 +118,11 @@ class SampleStore:
 
 
 class ReferenceStore:
-    """Samples by slot. Their large arrays stay in the object store; see `workflow.stored`.
+    """Samples by slot. Their large arrays stay in the object store; see `workflow.arrays.stored`.
 
     Args:
         shapes: Shape of each array of one sample.
-        ragged: Whether the shapes and types may differ; see `workflow.ragged`.
+        ragged: Whether the shapes and types may differ; see `workflow.abilities.ragged`.
     """
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], *, ragged: bool = False) -> None:

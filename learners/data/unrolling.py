@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import VALID
-from workflow.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP, UNROLLED_STEP
+from workflow.abilities.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP, UNROLLED_STEP
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, MESH, TARGET
 

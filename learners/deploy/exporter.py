@@ -29,7 +29,7 @@ from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
 from learners.inference.self_check import record
 from learners.networks import without_autocast
 from learners.state.snapshots import WEIGHTS, copy_weights
-from workflow.context_arrays import context_of
+from workflow.abilities.context_arrays import context_of
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.types import Array

@@ -16,8 +16,8 @@ from learners.components.distances import Sliced
 from learners.deploy.methods import NOISE, Output, call_methods
 from learners.networks import infer
 from learners.surrogate import Surrogate
-from workflow.context_arrays import context_of
-from workflow.model_abilities import Draws, ModelAttributes, supports
+from workflow.abilities.context_arrays import context_of
+from workflow.abilities.model_abilities import Draws, ModelAttributes, supports
 from workflow.types import Array
 
 Batch = Mapping[str, Array]  # (samples, ...), not normalised

@@ -11,8 +11,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from learners.networks import infer
-from workflow.errors import ConfigError
-from workflow.model_abilities import (
+from workflow.abilities.model_abilities import (
     Draws,
     Encodes,
     ModelAttributes,
@@ -20,6 +19,7 @@ from workflow.model_abilities import (
     Reconstructs,
     supports,
 )
+from workflow.errors import ConfigError
 
 _PROTOCOLS: dict[str, Callable[..., object]] = {
     "predict": Predicts,

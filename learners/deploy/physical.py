@@ -22,9 +22,9 @@ from learners.inference.fill_values import tensor_without_fills
 from learners.inference.rollout import input_frames
 from learners.networks import infer
 from learners.surrogate import Named, Surrogate
-from workflow import ragged
+from workflow.abilities import ragged
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.errors import ConfigError, DataError
-from workflow.model_abilities import ModelAttributes
 from workflow.types import Array
 from workflow.windows.steps import INPUT, TARGET
 

@@ -22,16 +22,17 @@ from learners.inference.fill_values import without_fills
 from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
-from workflow import plugins, stored
-from workflow.context_arrays import is_context
+from workflow import plugins
+from workflow.abilities.context_arrays import is_context
+from workflow.abilities.model_abilities import DEFAULT_CLOUD, ModelAttributes
+from workflow.abilities.ragged import refuse_collating
+from workflow.abilities.transform_abilities import Unrolls, augments, supports
+from workflow.arrays import stored
 from workflow.errors import CheckpointError, DataError
-from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes
+from workflow.process.recipes import by_channel
 from workflow.protocols import Transform
-from workflow.ragged import refuse_collating
-from workflow.recipes import by_channel
-from workflow.scores import vortex_score
+from workflow.scoring.scores import vortex_score
 from workflow.state.plugin_code import warn_of_changed_transforms
-from workflow.transform_abilities import Unrolls, augments, supports
 from workflow.types import Array
 from workflow.windows.rollout import Memory
 
@@ -46,7 +47,7 @@ Arrays = Mapping[str, Array]
 class Predictor:
     """Applies a model to samples in physical units, whose arrays have no axis of samples.
 
-    Arrays may be stored; see `workflow.stored`.
+    Arrays may be stored; see `workflow.arrays.stored`.
 
     Args:
         path: An exported model.

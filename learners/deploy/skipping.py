@@ -24,8 +24,8 @@ from torch.overrides import TorchFunctionMode
 
 from learners.networks import eval_mode, infer, loss_terms
 from learners.protocols import Model
+from workflow.abilities.model_abilities import wants_context
 from workflow.errors import ConfigError
-from workflow.model_abilities import wants_context
 
 Kind = Literal["block", "branch"]  # a module that computes x + f(x), or only the f of such a sum
 Blocks = Mapping[str, Kind]  # by module name, in the order of execution

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
-from workflow.scores import (
+from workflow.scoring.scores import (
     BOX_MEAN,
     NEIGHBOURS,
     ONE_GAUSSIAN,

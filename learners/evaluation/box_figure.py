@@ -15,7 +15,7 @@ import numpy as np
 from learners.evaluation.plots import LATE
 from learners.evaluation.regions import BULK, LAYER, UNKNOWN
 from learners.evaluation.results import BoxResult, own_iteration
-from workflow.scores import MIXED, counter_fraction
+from workflow.scoring.scores import MIXED, counter_fraction
 from workflow.types import Array, SpectrumAxis
 
 BINS = 61

@@ -31,9 +31,9 @@ from learners.evaluation.predictors import (
 )
 from learners.evaluation.regions import UNKNOWN, region_sort_key, regions
 from learners.evaluation.results import COLUMNS, INVERSION_COLUMNS, BoxResult, Row, own_iteration
-from workflow.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
+from workflow.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
 from workflow.protocols import Normaliser
-from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
+from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample, SpectrumAxis
 from workflow.utils.csv_cells import write_table
 

@@ -14,20 +14,21 @@ import numpy as np
 
 from learners.networks import load_network
 from learners.surrogate import Surrogate
-from workflow.context_arrays import context_of
+from workflow.abilities.context_arrays import context_of
+from workflow.abilities.ragged import are_alike
 from workflow.contract import DataContract
 from workflow.errors import DataError
-from workflow.field_scores import (
+from workflow.scoring.field_scores import (
     ENSEMBLE_COLUMNS,
     EQUAL_CELLS,
+    FIELD_SCORES,
     Cells,
     TrueField,
     draws_differ,
     ensemble_scores,
 )
-from workflow.field_scores import vrmse as vrmse
-from workflow.member_scores import Origin, by_member, varied_parameters
-from workflow.ragged import are_alike
+from workflow.scoring.field_scores import vrmse as vrmse
+from workflow.scoring.member_scores import Origin, by_member, varied_parameters
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
 from workflow.windows.rollout import Rollout, masked_like
@@ -139,10 +140,7 @@ class FieldEvaluation:
     ) -> None:
         self._draws = draws
         self._nearest = nearest
-        self._columns = ("model", *["persistence"] * bool(history), *["nearest"] * bool(nearest))
-        self._ensemble_columns: tuple[str, ...] = ()
-        if draws > 1:
-            self._ensemble_columns = ENSEMBLE_COLUMNS + ("persist_crps",) * bool(history)
+        self._columns: list[str] = []
         self._predict = predict
         self._target = target
         self._history = history
@@ -228,17 +226,23 @@ class FieldEvaluation:
         if start is not None:  # nothing is predicted where it was invalid
             truth = masked_like(start, truth)
         field = TrueField(truth, cells)
-        columns = [np.mean([field.vrmse(draw) for draw in draws], axis=0)]
+        guesses = {"model": draws}
         if start is not None:
-            columns.append(field.vrmse(start))
-        if self._ensemble_columns:
-            columns.extend(ensemble_scores(draws, field))
-        if self._ensemble_columns and self._history and start is not None:
-            columns.append(field.crps(start[None]))
-        self._errors.setdefault(steps, []).append(np.stack(columns))
+            guesses["persistence" if self._history else "nearest"] = start[None]
+        columns = {
+            name + f" {score.name}" * (score is not FIELD_SCORES[0]): score.of_draws(field, guess)
+            for score in FIELD_SCORES
+            for name, guess in guesses.items()
+        }
+        if self._draws > 1:
+            columns |= zip(ENSEMBLE_COLUMNS, ensemble_scores(draws, field), strict=True)
+        if self._draws > 1 and self._history:
+            columns["persist_crps"] = field.crps(guesses["persistence"])
+        self._columns = [*columns]
+        self._errors.setdefault(steps, []).append(np.stack([*columns.values()]))
         if self._origin is not None:
-            names = self._columns if steps == 1 else ["rollout"]
-            self._by_origin.append((self._origin, dict(zip(names, columns, strict=False))))
+            names = guesses if steps == 1 else ["rollout"]
+            self._by_origin.append((self._origin, dict(zip(names, columns.values(), strict=False))))
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
         """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
@@ -248,10 +252,10 @@ class FieldEvaluation:
         if len(channels) != first.shape[2]:
             channels = [f"channel {i}" for i in range(first.shape[2])]
         later = [errors for steps, some in self._errors.items() if steps > 1 for errors in some]
-        means = partial(_means, columns=(*self._columns, *self._ensemble_columns))
+        means = partial(_means, columns=self._columns)
         return {
             "format": 1,
-            **({"draws": self._draws} if self._ensemble_columns else {}),
+            **({"draws": self._draws} if self._draws > 1 else {}),
             "one_step": means(first),
             "rollout": means(np.stack(later)) if later else None,
             "channels": {name: means(first[..., i : i + 1]) for i, name in enumerate(channels)},
@@ -268,11 +272,11 @@ class FieldEvaluation:
             shown = np.unique(np.geomspace(1, len(steps), SHOWN_STEPS).round().astype(int)) - 1
             rows += [("rollout", results["rollout"])]
             rows += [(f"  {steps[i]} steps", results["steps"][steps[i]]) for i in shown]
-        lines = [f"{'VRMSE':20}" + "".join(f"{column:>13}" for column in results["one_step"])]
+        lines = [f"{'VRMSE':20}" + "".join(f" {column:>12}" for column in results["one_step"])]
         for name, means in rows:
             cells = (f"{v:.4g}" if isinstance(v, float) else str(v) for v in means.values())
             lines.append(f"{name:20}" + "".join(f"{c.replace('nan', '-'):>13}" for c in cells))
-        if self._ensemble_columns:
+        if self._draws > 1:
             lines.append(
                 f"The model is stochastic; {self._draws} draws were scored. If it is calibrated, "
                 "their spread equals mean_error, the error of their mean. Judge it by its crps."
@@ -295,7 +299,7 @@ class FieldEvaluation:
         figure = Figure(figsize=(14, 3.5), layout="constrained")
         curves, *panels = (figure.add_subplot(1, 4, i + 1) for i in range(4))
         steps = results["steps"]
-        for name in (*self._columns, *self._ensemble_columns):
+        for name in self._columns:
             curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()

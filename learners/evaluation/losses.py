@@ -9,7 +9,7 @@ from typing import Any
 from learners.networks import model_tensors, seeded_rng
 from learners.replica.evaluation import mean_losses
 from learners.surrogate import Surrogate
-from workflow import ragged
+from workflow.abilities import ragged
 from workflow.types import Array
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from learners.components.distances import Chamfer, shared_quantiles
-from workflow.scores import MIXED, counter_fraction, crps
+from workflow.scoring.scores import MIXED, counter_fraction, crps
 from workflow.types import Array
 
 CENTRAL = 0.8  # probability mass of the central interval used for coverage and width

@@ -14,8 +14,7 @@ import torch
 
 from learners.data.inputs import without_cloud
 from learners.networks import for_inference, load_network, on_available_device
-from workflow.errors import ConfigError, DataError
-from workflow.model_abilities import (
+from workflow.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     Predicts,
@@ -23,6 +22,7 @@ from workflow.model_abilities import (
     predicts_cloud,
     supports,
 )
+from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample
 

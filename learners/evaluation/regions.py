@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workflow.scores import MIXED, counter_fraction
+from workflow.scoring.scores import MIXED, counter_fraction
 from workflow.types import Key, Sample, Span
 
 BULK = {1: "bulk, to +x", -1: "bulk, to -x"}  # by direction

@@ -31,10 +31,10 @@ from learners.networks import (
 )
 from learners.state.snapshots import copy_network, with_weights
 from learners.supervised import Supervised
-from workflow import ragged
-from workflow.context_arrays import without_context
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.model_abilities import Predicts, supports
 from workflow.errors import CheckpointError
-from workflow.model_abilities import Predicts, supports
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.streams.global_state import GlobalState

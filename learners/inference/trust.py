@@ -9,10 +9,10 @@ from typing import Any
 from torch import nn
 
 from workflow.errors import CheckpointError
-from workflow.saved_objects import is_saved
+from workflow.utils.saved_objects import is_saved
 
 OURS = ("learners", "transforms")
-RAGGED = "workflow.ragged:Ragged"  # a stage without fields, which a run adds by itself
+RAGGED = "workflow.abilities.ragged:Ragged"  # a stage without fields, which a run adds by itself
 TORCH = ("torch.nn", "torch.nn.functional")
 ACTIVATIONS = ("elu", "gelu", "leaky_relu", "relu", "sigmoid", "silu", "softplus", "tanh")
 

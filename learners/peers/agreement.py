@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport
+from workflow.arrays.digests import DIGEST_BYTES
 from workflow.averaging.blocks import Claim, Contribution, Fault, FaultKind, StepReport
-from workflow.digests import DIGEST_BYTES
 from workflow.types import Array
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from learners.reducers.angles import symmetrise
-from learners.reducers.means import mean_with_products
+from learners.reducers.means import mean_and_gram
 from learners.reducers.reducer import all_finite
 from learners.reducers.rules import Mean, protect_statistics
 from workflow.averaging.blocks import Block
@@ -120,7 +120,7 @@ def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
     result = out.numpy()[part]
     if not len(result):
         return np.zeros((len(rows) + 1, len(rows) + 1))
-    return mean_with_products([row.numpy()[part] for row in rows], result)[1]
+    return mean_and_gram([row.numpy()[part] for row in rows], result)[1]
 
 
 def is_finite(values: Tensor) -> bool:

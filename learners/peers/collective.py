@@ -20,15 +20,15 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
-from learners.peers.overlap import Ready
-from learners.peers.step_checks import StepChecker, gradient_square, squared_norm
+from learners.peers.reduction import Compute, Reduction
+from learners.peers.step_checks import gradient_square, squared_norm
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport
 from workflow.averaging.blocks import (
     OVERFLOW,
@@ -50,14 +50,6 @@ ALIGNMENT = 4  # values; NCCL's fast path needs buffers that start at a multiple
 TOLERANCE = 1e-3  # between the ranks' squared norms of a sum, which their hardware may round
 
 
-class Compute(Protocol):
-    """Writes a gradient to a buffer; see `GradientCopier.fill`. It may be called twice for one."""
-
-    def __call__(
-        self, gradient: Contribution, out: Tensor, ready: Ready | None, weight: float = 1.0, /
-    ) -> object: ...
-
-
 class Measurement(NamedTuple):
     """A finite gradient, before it was added to the others."""
 
@@ -74,15 +66,11 @@ class Confirmation(NamedTuple):
     checksums: Array  # of the weights, by rank
 
 
-class CollectiveMean:
-    """Averages the gradients of a group whose ranks trust each other.
-
-    Attributes:
-        checker: Checks each step.
-        all_used: The last update flags no parameter as unused.
-    """
+class CollectiveMean(Reduction):
+    """Averages the finite gradients of a group whose ranks trust each other."""
 
     def __init__(self, transport: Transport, shape: GradientShape) -> None:
+        super().__init__()
         self._transport = transport
         self._shape = shape
         early = shape.buckets if transport.overlaps and transport.group.size > 1 else ()
@@ -96,33 +84,15 @@ class CollectiveMean:
         self._peak = 0.0  # of the recent means' norms
         self._weight = 1.0  # of each gradient in the sum
         self._compares = False  # the weights, in this step
-        self.checker = StepChecker()
-        self.all_used = False
 
     @cached_property
     def _others(self) -> Tensor:
         """The sum of this rank's further gradients, if it computes several."""
         return self._transport.allocate(self._shape.size)
 
-    def run(
-        self,
-        step: int,
-        inputs: Sequence[Contribution],
-        compute: Compute,
-        report: StepReport,
-        *,
-        quorum: int,
-    ) -> Exchanges[Tensor | None]:
-        """Compute this rank's gradients. Return the mean of all finite ones, or None to skip.
-
-        Raises:
-            StepRefused: See `StepChecker.check`.
-        """
-        mine = [
-            contribution
-            for contribution in inputs
-            if self._transport.group.rank in contribution.ranks
-        ]
+    def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
+        inputs = self._block.steps[step]
+        mine = [one for one in inputs if self._transport.group.rank in one.ranks]
         count = len(inputs)
         checks = self.checker.checks
         self._weight = 1 / count
@@ -144,7 +114,7 @@ class CollectiveMean:
         self._rejected = bool(report.rejected)
         self.all_used = confirmed.all_used
         used = count - len(report.rejected)
-        report.skipped = quorum_reason(used, quorum)
+        report.skipped = quorum_reason(used, self._block.quorum)
         if math.isfinite(confirmed.squared_norm):
             report.metrics["norm"] = math.sqrt(confirmed.squared_norm) * count / max(1, used)
             self._peak = max(report.metrics["norm"], PEAK_DECAY * self._peak)

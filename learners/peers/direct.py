@@ -9,6 +9,7 @@ independent of the number of aggregators.
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -20,14 +21,14 @@ from torch import Tensor
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
 from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_finite, split
 from learners.peers.equivocation import Equivocator
-from learners.peers.step_checks import StepChecker
+from learners.peers.reduction import Compute, Reduction
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import DETECTED_IN_GRAM
 from learners.reducers.rules import Mean
+from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
-from workflow.digests import digest_of
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -49,10 +50,8 @@ class Finding(NamedTuple):
 NO_FINDING = Finding(frozenset())
 
 
-class DirectAllReduce:
+class DirectAllReduce(Reduction):
     """Aggregates gradients of `size` values, of which the first `parameters` are derivatives.
-
-    For each step, call `begin`, optionally `ready` during the backward pass, and then `run`.
 
     Args:
         transport: The connections to the group.
@@ -73,6 +72,7 @@ class DirectAllReduce:
         voting: bool,
         buffers: int = 0,
     ) -> None:
+        super().__init__()
         self._transport = transport
         self._rank = transport.group.rank
         self._configured = rule
@@ -88,11 +88,9 @@ class DirectAllReduce:
         self._apply = ChunkAggregator()
         self._all_gather = AllGather(transport)
         self._rejected: Sequence[str] = ()  # in the previous step
-        self.checker = StepChecker()
         self.overlaps = len(self._ranges) > 1
-        self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
-        self.corrupt_replicas = False  # also the chunks that it does not send
-        self.equivocator: Equivocator | None = None  # simulates another
+        self.corrupt_replicas = False  # `corrupt` also changes the chunks that it does not send
+        self.equivocator: Equivocator | None = None  # simulates an attack
 
     def prepare(self, block: Block) -> None:
         """Assign the chunks for a block."""
@@ -125,6 +123,17 @@ class DirectAllReduce:
 
     def _sharded(self) -> bool:
         return RuleTraits.of(self._rule).by_column
+
+    def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
+        mine = self._buffers_for(self._block.steps[step], self._transport, self._size)
+        self.begin(step, self._block.steps[step], {one.name: out for one, out in mine})
+        for gradient, out in mine:
+            # Buckets can leave only once they are complete in all of this rank's gradients.
+            compute(gradient, out, self.ready if self.overlaps and out is mine[-1][1] else None)
+        began = time.perf_counter()
+        update = yield from self.run(report, spare=mine[0][1] if mine else None)
+        report.busy_s = time.perf_counter() - began
+        return update
 
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
         """Start a step. `own` has the buffers for this rank's gradients, by name."""

@@ -18,8 +18,8 @@ from learners.reducers import median
 from learners.reducers.angles import gram_matrix
 from learners.reducers.pairwise import centred_gram
 from learners.reducers.rules import weighted_sum
+from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Contribution, StepReport
-from workflow.digests import digest_of
 from workflow.protocols import Rule, Weighing
 from workflow.types import Array, Gradient, Update
 
@@ -79,11 +79,9 @@ class PluginAllReduce(DirectAllReduce):
 
     Attributes:
         plugin: Its instance, on the reducers.
-        residuals: The state of compression by key, which the class updates; otherwise None.
     """
 
     plugin: ReducerPlugin
-    residuals: dict[str, Any] | None = None
 
     def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
         return [(0, self._size)]
@@ -129,7 +127,7 @@ class PluginAllReduce(DirectAllReduce):
         if self._voting:
             voted = {gradient.learner: gradient.digest for gradient in gradients}
             about = (voted, self._block.unverified)
-        options = {} if self.residuals is None else {"memory": self.residuals}
+        options = {} if self.carried is None else {"memory": self.carried}
         metrics, update = self.plugin.reduce(self._step, gradients, *about, **options)
 
         if metrics.get("forged"):  # their digests were checked when they were loaded

@@ -9,8 +9,9 @@ million of each other, so the mean is then independent of the schedule and of th
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,13 +19,13 @@ import torch
 from torch import Tensor
 
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
-from learners.peers.step_checks import StepChecker
+from learners.peers.reduction import Compute, Reduction
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport, complete, exchange_into
 from learners.reducers.compression import SparseChunk, add_chunks, sparsify, split_chunks, to_dense
 from learners.reducers.mixing import euclidean_norm
+from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport, Summand
 from workflow.averaging.plans import AllReducePlan, Hop, Replica, after_round
-from workflow.digests import digest_of
 from workflow.protocols import Compression
 from workflow.types import Array
 
@@ -38,7 +39,7 @@ class Round(NamedTuple):
     hops: Sequence[Hop]  # those that start, pass or end at this rank
 
 
-class ScheduledAllReduce:
+class ScheduledAllReduce(Reduction):
     """Runs one rank's share of a plan, whose members are the last ranks of the group, in order.
 
     If they are reducers, the learners send them their gradients and receive the update.
@@ -50,10 +51,6 @@ class ScheduledAllReduce:
         compression: Sparsifies each summand.
         replicas: Groups of reducers that each run their own plan in place of `plan`. All ranks
             then compare digests of the update.
-
-    Attributes:
-        checker: Checks each step before anything is added up.
-        corrupt: Simulates an attack on this rank's update, given that and the step.
     """
 
     def __init__(
@@ -65,14 +62,13 @@ class ScheduledAllReduce:
         compression: Compression | None,
         replicas: Sequence[Replica] = (),
     ) -> None:
+        super().__init__()
         self._transport = transport
         self._size = size
         self._compression = compression
         self._all_gather = AllGather(transport)
         self._rank = transport.group.rank
         self._replicas = replicas
-        self.checker = StepChecker()
-        self.corrupt: Callable[[Array, int], Array] | None = None
 
         last_ranks = range(transport.group.size - len(plan.members), transport.group.size)
         groups = replicas or [Replica(plan, tuple(last_ranks))]
@@ -88,6 +84,16 @@ class ScheduledAllReduce:
         summing = max(adding, default=0)
         self._summing_rounds = rounds[:summing]
         self._distributing_rounds = rounds[summing:]  # these carry finished chunks, in float32
+
+    def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
+        mine = self._buffers_for(self._block.steps[step], self._transport, self._size)
+        for gradient, out in mine:
+            compute(gradient, out, None)
+        own, began = {one.name: out for one, out in mine}, time.perf_counter()
+        carried = {} if self.carried is None else self.carried
+        update = yield from self.run(self._block, step, own, carried, report)
+        report.busy_s = time.perf_counter() - began
+        return update
 
     def run(
         self,

@@ -3,43 +3,34 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from functools import cached_property
 
 import torch
 from torch import Tensor
 
 from learners.peers.agreement import own_losses, quorum_reason
-from learners.peers.collective import OVERFLOWS, Compute
-from learners.peers.step_checks import StepChecker, gradient_square
+from learners.peers.collective import OVERFLOWS
+from learners.peers.reduction import Compute, Reduction
+from learners.peers.step_checks import gradient_square
 from learners.peers.transport import Exchanges
-from workflow.averaging.blocks import Contribution, GradientShape, StepReport
+from workflow.averaging.blocks import GradientShape, StepReport
 
 
-class SoleGradient:
-    """Takes the place of a mean, with the interface of `CollectiveMean`."""
+class SoleGradient(Reduction):
+    """Averages the learner's own finite gradients."""
 
     def __init__(self, shape: GradientShape, device: torch.device) -> None:
+        super().__init__()
         self._update = torch.empty(shape.size, dtype=torch.float32, device=device)
         self._flags = slice(shape.parameters, shape.size - shape.buffers)
         self._buffers = shape.buffers
-        self.checker = StepChecker()
-        self.all_used = False
 
     @cached_property
     def _second(self) -> Tensor:
         return torch.empty_like(self._update)
 
-    def run(
-        self,
-        step: int,
-        inputs: Sequence[Contribution],
-        compute: Compute,
-        report: StepReport,
-        *,
-        quorum: int,
-    ) -> Exchanges[Tensor | None]:
-        """Compute the gradients. Return the mean of the finite ones, or None to skip the step."""
+    def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
+        inputs = self._block.steps[step]
         yield from ()
         total = None
         squares = {}
@@ -58,7 +49,7 @@ class SoleGradient:
             step, inputs, report, checksums=(), losses=report.totals, squares=[*squares.values()]
         )
         norms = {name: math.sqrt(one) for name, one in squares.items() if math.isfinite(one)}
-        report.skipped = quorum_reason(len(norms), quorum)
+        report.skipped = quorum_reason(len(norms), self._block.quorum)
         if total is None or report.skipped:
             return None
         norm = max(norms.values())

@@ -21,7 +21,7 @@ from learners.peers.adapters import Adapter, adapt, copy_gradient
 from learners.peers.agreement import Disagreement
 from learners.peers.capabilities import capabilities
 from learners.peers.checksums import CheckedTransport
-from learners.peers.collective import CollectiveMean, Compute
+from learners.peers.collective import CollectiveMean
 from learners.peers.direct import DirectAllReduce
 from learners.peers.equivocation import Equivocator
 from learners.peers.gathered_mean import MAX_VALUES, GatheredMean
@@ -29,6 +29,7 @@ from learners.peers.in_process import InProcessTransport
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.overlap import Ready
 from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce, WeighingAllReduce
+from learners.peers.reduction import Compute, Reduction
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
 from learners.peers.sole import SoleGradient
@@ -45,6 +46,7 @@ from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
 from workflow import plugins
+from workflow.arrays.digests import digest_of
 from workflow.averaging import schemes, step_table
 from workflow.averaging.blocks import (
     Block,
@@ -59,7 +61,6 @@ from workflow.averaging.blocks import (
     checked_norm,
 )
 from workflow.averaging.plans import AllReducePlan, Replica
-from workflow.digests import digest_of
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
 from workflow.protocols import Attack, Compression, Rule
 from workflow.streams.sst.tuning import keep_freed_memory, release_freed_memory
@@ -71,12 +72,11 @@ TRANSPORTS = {
     schemes.GLOO: "learners.peers.distributed:GlooTransport",
     schemes.GLOO_COLLECTIVE: "learners.peers.distributed:GlooTransport",
     schemes.NCCL: "learners.peers.distributed:NcclCollectives",
-    schemes.MULTI_LINK: "learners.peers.multi_link:MultiLinkTransport",
+    schemes.MULTI_LINK: "learners.peers.links.multi_link:MultiLinkTransport",
 }
 NO_STATE = CarriedKeys()
 
 Arrays = Mapping[str, Array]
-OneBuffer = CollectiveMean | SoleGradient  # they have the gradients computed into their own memory
 # A report, or None while an inline rank waits for its peers. Carried state follows it as payloads.
 TrainResult = BlockReport | None | tuple[BlockReport | None, *tuple[Arrays, ...]]
 
@@ -178,9 +178,9 @@ class Worker:
         # Of the current group:
         self._transport: Transport | None = None
         self._channel: Transport | None = None  # the same, with any checksums
-        self._reduction: OneBuffer | DirectAllReduce | ScheduledAllReduce | None = None
+        self._reduction: Reduction | None = None
         self._checker = StepChecker()
-        self._outgoing: list[Tensor] = []  # buffers for this rank's gradients
+        self._outgoing: list[Tensor] = []  # the gradient that tests a link
 
         # Of the current or last block:
         self._running: Exchanges[Any] | None = None
@@ -312,11 +312,9 @@ class Worker:
         self._channel = _checked(transport) if settings.checksums or replicas else transport
         if self._learner is not None and self._is_sole(transport.group) and plan is None:
             self._reduction = SoleGradient(self._shape, self._learner.device)
-            return
-        if transport.group.collective:
+        elif transport.group.collective:
             self._reduction = CollectiveMean(transport, self._shape)
-            return
-        if plan is None:
+        elif plan is None:
             self._reduction = self._direct_all_reduce(self._channel)
         else:
             self._reduction = ScheduledAllReduce(
@@ -548,10 +546,8 @@ class Worker:
         self._checker.checks = block.checks
         self._checker.first_step = min(block.steps, default=0)
         reduction.checker = self._checker
-        if isinstance(reduction, DirectAllReduce):
-            reduction.prepare(block)
-        if isinstance(reduction, PluginAllReduce) and self._aggregation.compression is not None:
-            reduction.residuals = self._carried
+        reduction.carried = None if self._aggregation.compression is None else self._carried
+        reduction.prepare(block)
 
     def _step(
         self, transport: Transport, block: Block, step: int, batches: Iterator[Any]
@@ -575,54 +571,16 @@ class Worker:
             if problem:
                 report.problems[name] = problem
 
-        if isinstance(self._reduction, OneBuffer):
-            update = yield from self._reduction.run(
-                step, block.steps[step], compute, report, quorum=block.quorum
-            )
-        else:
-            update = yield from self._exchange(transport, block, step, compute, batches, report)
+        assert self._reduction is not None
+        rank = transport.group.rank
+        voted = [
+            one for one in block.steps[step] if one.digest and rank in one.ranks + one.auditors
+        ]
+        fill = _winners(voted, batches, report) if voted else compute
+        update = yield from self._reduction.step(step, fill, report)
         if update is not None:
             yield from self._apply(transport, block, step, update, report)
         return report
-
-    def _exchange(
-        self,
-        transport: Transport,
-        block: Block,
-        step: int,
-        compute: Compute,
-        voted: Iterator[Any],
-        report: StepReport,
-    ) -> Exchanges[Tensor | None]:
-        """Aggregate with point-to-point transfers, for which each gradient has its own buffer."""
-        reduction = self._reduction
-        assert isinstance(reduction, DirectAllReduce | ScheduledAllReduce)
-        inputs = block.steps[step]
-        rank = transport.group.rank
-        mine = [gradient for gradient in inputs if rank in gradient.ranks + gradient.auditors]
-        while len(self._outgoing) < len(mine):
-            self._outgoing.append(transport.allocate(self._shape.size))
-        own = {gradient.name: out for gradient, out in zip(mine, self._outgoing, strict=False)}
-
-        ready = None
-        if isinstance(reduction, DirectAllReduce):
-            reduction.begin(step, inputs, own)
-            if reduction.overlaps:
-                ready = reduction.ready
-        if mine and mine[0].digest:  # these won a vote
-            _load_voted({gradient.name: gradient.digest for gradient in mine}, voted, own, report)
-        else:
-            for gradient in mine:
-                # Buckets can leave only once they are complete in all of this rank's gradients.
-                compute(gradient, own[gradient.name], ready if gradient is mine[-1] else None)
-
-        began = time.perf_counter()
-        if isinstance(reduction, DirectAllReduce):
-            update = yield from reduction.run(report, spare=next(iter(own.values()), None))
-        else:
-            update = yield from reduction.run(block, step, own, self._carried, report)
-        report.busy_s = time.perf_counter() - began
-        return update
 
     def _apply(
         self, transport: Transport, block: Block, step: int, update: Tensor, report: StepReport
@@ -645,7 +603,7 @@ class Worker:
                 self.wrapped.take_weights(step, weights)
         elif self._learner is not None:
             names = [gradient.name for gradient in block.steps[step]]
-            all_used = isinstance(self._reduction, OneBuffer) and self._reduction.all_used
+            all_used = self._reduction is not None and self._reduction.all_used
             self._updating = True
             report.lr = self._learner.apply(step, update, names, all_used=all_used)
             self._updating = False
@@ -719,9 +677,9 @@ class Worker:
 
     def _make_room(self) -> None:
         """Free a large model's gradients, which no peer reads once the update is complete."""
-        direct = isinstance(self._reduction, DirectAllReduce)
-        if self._transport is not None and direct and self._shape.size >= LARGE:
-            for buffer in self._outgoing:
+        buffers = self._reduction.gradients if self._reduction else []
+        if self._transport is not None and buffers and self._shape.size >= LARGE:
+            for buffer in buffers:
                 self._transport.discard(buffer)
             release_freed_memory()
 
@@ -754,24 +712,21 @@ def _corrupt(attack: Attack, values: Array, step: int) -> Array:
     return attack(values, step=step, rng=np.random.default_rng(step))
 
 
-def _load_voted(
-    digests: Mapping[str, str],
-    gradients: Iterator[Gradient],
-    own: Mapping[str, Tensor],
-    report: StepReport,
-) -> None:
-    """Copy the gradients that won a vote; raise Disagreement if any has another digest."""
-    forged = []
-    for (name, digest), gradient in zip(digests.items(), gradients, strict=False):
-        if digest_of({"values": gradient.values}) != digest:
-            forged.append(name)
-            continue
-        problem = copy_gradient(gradient.values, own[name])
-        if problem:
-            report.problems[name] = problem
+def _winners(
+    voted: Sequence[Contribution], given: Iterator[Gradient], report: StepReport
+) -> Compute:
+    """Return what copies the gradients that won a vote; raise Disagreement if any is forged."""
+    values = {one.name: gradient.values for one, gradient in zip(voted, given, strict=False)}
+    forged = [one.name for one in voted if digest_of({"values": values[one.name]}) != one.digest]
     if forged:
         why = f"gradient does not match the voted digest: {', '.join(forged)}"
         raise Disagreement(Fault(FaultKind.FORGED, why, names=tuple(forged)))
+
+    def copy(gradient: Contribution, out: Tensor, *_: object) -> None:
+        if problem := copy_gradient(values[gradient.name], out):
+            report.problems[gradient.name] = problem
+
+    return copy
 
 
 def _exchange_fault(error: Exception) -> Fault:

@@ -12,15 +12,19 @@ tests search for violations.
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
 from learners.reducers.mixing import kappa_of
 from learners.reducers.nearest import rank_by_score
+from learners.reducers.rules import Mean
 from workflow.averaging.traits import tolerated_faults
 from workflow.protocols import Rule
 from workflow.types import Array
+
+_cached_kappa: Any = lru_cache(kappa_of)
 
 
 def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
@@ -40,7 +44,8 @@ def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
     max_byzantine = tolerated_faults(rule)
     if max_byzantine is None:
         max_byzantine = (k - 1) // 2
-    kappa = kappa_of(rule, k, max_byzantine) if k > 2 * max_byzantine else math.inf
+    known = _cached_kappa if type(rule) is Mean else kappa_of
+    kappa = known(rule, k, max_byzantine) if k > 2 * max_byzantine else math.inf
     keep = max(1, k - max_byzantine)
     among = squared
     if keep < k:

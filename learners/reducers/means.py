@@ -14,7 +14,7 @@ from workflow.types import Array
 WORK = 2**24  # multiplications up to which all pairwise products are exact
 
 
-def mean_with_products(gradients: Sequence[Array], out: Array | None = None) -> tuple[Array, Array]:
+def mean_and_gram(gradients: Sequence[Array], out: Array | None = None) -> tuple[Array, Array]:
     """Return the mean (d,) and the Gram matrix (k + 1, k + 1) of the gradients and the mean.
 
     Gradients are summed in order in float64, as in `mean_of_rows`, into `out` if given. To keep the
@@ -48,3 +48,6 @@ def _estimate(gradients: Sequence[Array], update: Array) -> Array:
     gram[-1] = gram[:, -1] = np.where(np.isfinite(to_mean), to_mean, gram[-1])
     np.fill_diagonal(gram, norms**2)
     return np.asarray(gram)
+
+
+mean_with_products = mean_and_gram  # the released name, which also takes its old keywords

@@ -17,7 +17,7 @@ from learners.reducers.angles import gram_matrix, lengths
 from learners.reducers.pairwise import check_finite, squared_distances
 from learners.reducers.rules import (
     BLOCK,
-    check_byzantine_count,
+    Tolerant,
     check_gradient_count,
     mean_of_rows,
     weighted_sum,
@@ -32,7 +32,7 @@ MARKS = 4096  # approximate number of gradient values hashed to choose a bucket
 
 
 @dataclass(frozen=True, kw_only=True)
-class NearestNeighbourMixing:
+class NearestNeighbourMixing(Tolerant):
     """Replace each gradient with the mean of its k - f nearest, including itself.
 
     This gives rules optimal robustness on heterogeneous data (Allouah et al. 2023, arXiv
@@ -45,9 +45,6 @@ class NearestNeighbourMixing:
 
     rule: Rule
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
@@ -111,7 +108,7 @@ class Bucketing:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdaptiveClipping:
+class AdaptiveClipping(Tolerant):
     """Clip the largest gradients (Allouah et al. 2024, arXiv 2405.14432, "ARC").
 
     The floor(2f (k - f) / k) largest are clipped to the norm of the next one.
@@ -123,9 +120,6 @@ class AdaptiveClipping:
 
     rule: Rule
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)

@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from itertools import combinations
+from typing import Any
 
 import numpy as np
 
 from learners.reducers.pairwise import distances_from_gram, squared_distances
 from learners.reducers.rules import (
+    Tolerant,
     byzantine_ratio,
-    check_byzantine_count,
     check_gradient_count,
     mean_around_median,
     weighted_sum,
@@ -27,7 +28,7 @@ SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches
 
 
 @dataclass(frozen=True, kw_only=True)
-class Krum:
+class Krum(Tolerant):
     """Select the gradient that is closest to its k - f nearest, including itself.
 
     See Blanchard et al. 2017. The neighbour count follows Allouah et al. 2023 (arXiv 2302.01772),
@@ -38,9 +39,6 @@ class Krum:
     """
 
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
@@ -61,18 +59,8 @@ class Krum:
         )
 
 
-@dataclass(frozen=True, kw_only=True)
-class MultiKrum:
-    """Average the k - f gradients with the best Krum scores. Requires k > 2f.
-
-    Attributes:
-        max_byzantine: Byzantine workers tolerated, f.
-    """
-
-    max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
+class _Averaging(Tolerant):
+    _chosen: Any  # gives the weights for squared distances
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
@@ -80,7 +68,18 @@ class MultiKrum:
 
     def weights(self, gram: Array) -> Array:
         check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
-        return self._chosen(distances_from_gram(gram))
+        return np.asarray(self._chosen(distances_from_gram(gram)))
+
+
+@dataclass(frozen=True, kw_only=True)
+class MultiKrum(_Averaging):
+    """Average the k - f gradients with the best Krum scores. Requires k > 2f.
+
+    Attributes:
+        max_byzantine: Byzantine workers tolerated, f.
+    """
+
+    max_byzantine: int
 
     def _chosen(self, squared: Array) -> Array:
         best = rank_by_score(squared, self.max_byzantine)[: len(squared) - self.max_byzantine]
@@ -92,7 +91,7 @@ class MultiKrum:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bulyan:
+class Bulyan(Tolerant):
     """Select k - 2f gradients by repeated Krum, then average around their median.
 
     In each coordinate, the 2f values farthest from the median are dropped. Requires k >= 4f + 3
@@ -103,9 +102,6 @@ class Bulyan:
     """
 
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=4 * self.max_byzantine + 2, rule=self)
@@ -120,7 +116,7 @@ class Bulyan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MinimumDiameter:
+class MinimumDiameter(_Averaging):
     """Average the subset of k - f gradients with the smallest diameter (MDA).
 
     Ties go to the smallest sum of squared distances. The search is exhaustive and raises DataError
@@ -131,17 +127,6 @@ class MinimumDiameter:
     """
 
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
-
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        return weighted_sum(gradients, self._chosen(squared_distances(gradients)))
-
-    def weights(self, gram: Array) -> Array:
-        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
-        return self._chosen(distances_from_gram(gram))
 
     def _chosen(self, squared: Array) -> Array:
         keep = len(squared) - self.max_byzantine

@@ -312,7 +312,7 @@ def _most_common(sizes: Sequence[int]) -> int | None:
 
 
 def gradient_stats(
-    names: Sequence[str], gram: Array, rule: Rule, *, has_update: bool
+    names: Sequence[str], gram: Array, rule: Rule, *, has_update: bool = True, made: bool = True
 ) -> dict[str, Any]:
     """Compute the gradient statistics of one step.
 
@@ -320,13 +320,14 @@ def gradient_stats(
         names: Learner of each gradient.
         gram: Gram matrix of the gradients, followed by the update if `has_update`.
         rule: The rule that was applied.
-        has_update: Whether an update was produced.
+        has_update, made: Whether an update was produced; the latter is its released name.
 
     Returns:
         Per-learner `norms`, `cosines` to the update and `agreement` with the others, and the
         update's `norm` and `guarantee` (learners/reducers/bounds.py). Without an update, `norm` is
         0 and only `norms` is filled.
     """
+    has_update = has_update and made
     norms = dict(zip(names, lengths(gram).tolist(), strict=not has_update))
     if not has_update:
         return {"norms": norms, "cosines": {}, "agreement": {}, "norm": 0.0, "guarantee": {}}

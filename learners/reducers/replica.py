@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.errors import DataError
 from workflow.types import Update
 

@@ -84,8 +84,15 @@ class TrimmedMean:
         return 6 * b * (1 + b)
 
 
+class Tolerant:
+    max_byzantine: int
+
+    def __post_init__(self) -> None:
+        check_byzantine_count(self.max_byzantine, self)
+
+
 @dataclass(frozen=True, kw_only=True)
-class MeanAroundMedian:
+class MeanAroundMedian(Tolerant):
     """The coordinate-wise mean without the `max_byzantine` values farthest from the median.
 
     See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x `max_byzantine`.
@@ -96,9 +103,6 @@ class MeanAroundMedian:
 
     by_column: ClassVar[bool] = True
     max_byzantine: int
-
-    def __post_init__(self) -> None:
-        check_byzantine_count(self.max_byzantine, self)
 
     def __call__(self, gradients: Array) -> Array:
         check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)

@@ -12,7 +12,7 @@ import numpy as np
 from learners.reducers.mixing import kappa_of
 from learners.reducers.reducer import Reducer, label_by_sender
 from learners.reducers.rules import TrimmedMean
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.protocols import Rule
 from workflow.types import Array, Gradient, Update
 

@@ -10,7 +10,7 @@ import numpy as np
 from torch import nn
 
 from learners.state.snapshots import copy_weights, with_weights
-from workflow.model_abilities import supports
+from workflow.abilities.model_abilities import supports
 from workflow.protocols import Attack
 from workflow.types import Array
 

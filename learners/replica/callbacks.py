@@ -16,15 +16,15 @@ from torch import Tensor, nn
 from learners.networks import for_inference
 from learners.replica.evaluation import batches_of
 from learners.surrogate import EXAMPLES, Named, Surrogate, build_header
-from workflow import ragged
-from workflow.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
-from workflow.context_arrays import is_context, with_parameters
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import is_context, with_parameters
+from workflow.arrays.stored import fetched
 from workflow.contract import DataContract
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call, show
-from workflow.score_units import Scoring, ValidationArrays
+from workflow.scoring.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
+from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.state.images import MAX_BYTES
-from workflow.stored import fetched
 from workflow.streams.global_state import GlobalState
 from workflow.types import Array
 from workflow.utils.install import install_command

@@ -11,8 +11,8 @@ from torch import nn
 
 from learners.networks import infer, loss_terms
 from learners.score_units import scoring_with
-from workflow import ragged
-from workflow.score_units import scoring_of
+from workflow.abilities import ragged
+from workflow.scoring.score_units import scoring_of
 from workflow.types import Array
 
 Arrays = Mapping[str, Array]

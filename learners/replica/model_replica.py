@@ -41,11 +41,11 @@ from learners.state.snapshots import (
     view_weights,
     with_weights,
 )
-from workflow import ragged
-from workflow.context_arrays import context_of
-from workflow.digests import digest_of
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import context_of
+from workflow.abilities.model_abilities import ModelAttributes, wants_context
+from workflow.arrays.digests import digest_of
 from workflow.errors import ConfigError
-from workflow.model_abilities import ModelAttributes, wants_context
 from workflow.protocols import LAST_STEP
 from workflow.types import Array
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from learners.networks import infer, seeded_rng
 from learners.state.buffers import same_values
 from learners.state.snapshots import copy_network
-from workflow.context_arrays import without_context
+from workflow.abilities.context_arrays import without_context
 from workflow.errors import ConfigError
 from workflow.types import Array
 

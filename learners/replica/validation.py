@@ -23,10 +23,9 @@ from learners.replica.side_effects import parameters_preserved
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
 from learners.state.snapshots import copy_network, view_weights, with_weights
-from workflow import ragged
-from workflow.callbacks import CallbackRequest, CallbackResults
-from workflow.context_arrays import without_context
-from workflow.model_abilities import (
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     Predicts,
@@ -34,6 +33,7 @@ from workflow.model_abilities import (
     predicts_cloud,
     supports,
 )
+from workflow.scoring.callbacks import CallbackRequest, CallbackResults
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
 

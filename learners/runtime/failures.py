@@ -11,10 +11,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from workflow.context_arrays import without_context
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.ragged import collates
 from workflow.errors import add_context
 from workflow.plugins import Call, shorten
-from workflow.ragged import collates
 from workflow.utils.tracebacks import is_users_file
 
 CHANNELS_FIRST = (

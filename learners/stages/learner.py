@@ -21,10 +21,10 @@ from learners.stages.links import Links, TcpLinks
 from learners.stages.optimizer import StageOptimizer, State
 from learners.stages.stage import Stage
 from learners.state.snapshots import view_weights
+from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Fault, FaultKind
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
-from workflow.digests import digest_of
 from workflow.errors import ConfigError, PayloadLost, StreamError, add_context
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Batch

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from learners.state.group_state import SCHEDULED, Entries, GroupState
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.errors import CheckpointError
 from workflow.types import Array
 

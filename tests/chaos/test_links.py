@@ -16,7 +16,7 @@ from learners.peers.learner import PeerLearner
 
 from learners.autoencoder import PointCloudVAE
 from learners.optimizers import Adam
-from learners.peers import multi_link
+from learners.peers.links import multi_link
 from learners.peers.transport import ExchangeFailed
 from learners.reducers.rules import Mean
 from tests.support import members as m

@@ -12,10 +12,10 @@ import pytest
 from tests.support import stream_kit as kit
 from transforms.subsample import Subsample
 from workflow import streams
+from workflow.arrays.ranges import select_ranges
 from workflow.errors import StreamError
 from workflow.ingest import chain as chains
 from workflow.protocols import StreamReader, StreamWriter
-from workflow.ranges import select_ranges
 from workflow.types import Dropped, StreamState
 
 

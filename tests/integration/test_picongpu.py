@@ -28,10 +28,10 @@ from workflow.ensemble.feeds import Output, open_layout
 from workflow.ensemble.joined_feed import finished_feed
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.ingest.detectors import Detectors
-from workflow.ingest.in_flight import PARTIAL
-from workflow.ingest.offline import Selection, find_generations, read_frames, read_iterations
-from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.local.detectors import Detectors
+from workflow.ingest.local.offline import Selection, find_generations, read_frames, read_iterations
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.scheduling.in_flight import PARTIAL
 from workflow.jobs.settings import SlurmSettings
 from workflow.streams import open_reader
 from workflow.streams.openpmd.schema import Layout

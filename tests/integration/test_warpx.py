@@ -14,7 +14,7 @@ from tests.support.command_line import started
 from tests.support.foreign_series import LIGHT, MASS
 from workflow.driver.launch import load_plan
 from workflow.ingest import chain as chains
-from workflow.ingest.offline import read_frames
+from workflow.ingest.local.offline import read_frames
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
 

@@ -15,7 +15,7 @@ from greenlet import getcurrent, greenlet
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport
 from workflow.errors import NodeLost, PayloadLost
-from workflow.recipes import invoke
+from workflow.process.recipes import invoke
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,

@@ -24,7 +24,7 @@ from learners.peers import worker
 from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
-from workflow.digests import digest_of_weights
+from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import snapshot
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.plan import plan
@@ -297,7 +297,7 @@ def execute(schedule, place):
         for module in timed_modules():
             patch.setattr(module, "time", cluster)
         patch.setattr(worker, "make_transport", cluster.make_transport)
-        patch.setattr(worker.SoleGradient, "run", cluster.taking_a_step(worker.SoleGradient.run))
+        patch.setattr(worker.SoleGradient, "step", cluster.taking_a_step(worker.SoleGradient.step))
         patch.setattr(snapshot, "ThreadPoolExecutor", Immediate)
         patch.setattr(TorchLearner, "evaluate", counting_steps(TorchLearner.evaluate))
         patch.setattr("secrets.token_hex", lambda: str(schedule.seed))

@@ -11,7 +11,7 @@ import billow
 from tests.simulation.schedules import Fault, clean_run
 from tests.simulation.test_leases import BOXES, CALM, OUTPUTS, SAMPLES, SETTINGS, run
 from workflow.errors import NodeLost
-from workflow.ingest.transform_actor import TransformActor
+from workflow.ingest.actors.transform_actor import TransformActor
 
 
 def sample(arrays):

@@ -8,9 +8,9 @@ import pytest
 
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import Fault, Schedule, clean_run, execute
-from workflow.ingest import leases
-from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.in_flight import InFlight
+from workflow.ingest.scheduling import leases
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.in_flight import InFlight
 
 READERS, BOXES, OUTPUTS = 6, 12, 30
 SAMPLES = 26 * BOXES  # four outputs are held out

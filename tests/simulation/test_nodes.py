@@ -11,7 +11,7 @@ from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
 from workflow.averaging import step_table
 from workflow.averaging.blocks import StepReport
-from workflow.recipes import BatchRecipe
+from workflow.process.recipes import BatchRecipe
 from workflow.state.step_log import read_step_log
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.batches import Batches

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from learners.learner import TorchLearner
-from workflow.digests import digest_of, digest_of_weights
+from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.errors import NodeLost
 from workflow.types import Batch, Gradient
 

@@ -21,7 +21,7 @@ import psutil
 import torch
 
 from learners.peers.distributed import GlooTransport
-from learners.peers.multi_link import MultiLinkTransport
+from learners.peers.links.multi_link import MultiLinkTransport
 from learners.peers.shared_memory import SharedMemoryTransport
 from workflow.averaging.schemes import GroupSpec
 from workflow.compat.adapters.on_device import NcclTransport

@@ -5,7 +5,7 @@ import pickle
 
 import pytest
 
-from workflow.garbage import (
+from workflow.utils.garbage import (
     PausingCollection,
     collection_paused,
     collections_spaced,

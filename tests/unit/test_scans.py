@@ -8,7 +8,7 @@ import pytest
 
 from transforms import meshes
 from transforms.fields import Mask, NextStep
-from workflow import scans, stored
+from workflow.arrays import scans, stored
 from workflow.ingest import chain as chains
 from workflow.types import Box, Frame, Unit
 from workflow.windows import NOW

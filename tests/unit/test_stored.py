@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from workflow import ragged, stored
+from workflow.abilities import ragged
+from workflow.arrays import stored
 from workflow.errors import DataError
 
 

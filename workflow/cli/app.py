@@ -22,7 +22,7 @@ from typing import Any
 from workflow import plugins
 from workflow.cli import diagnose, doctor, evaluate, export, infer, jobs, replay_step, submit, watch
 from workflow.cli.command_groups import list_commands
-from workflow.cli.log_lines import configure_logging
+from workflow.cli.display.log_lines import configure_logging
 from workflow.cli.parser import Parser, override_hint
 from workflow.cli.report import add_report_commands
 from workflow.config import template
@@ -335,7 +335,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _launch(options: argparse.Namespace) -> dict[str, Any]:
     from workflow.cli import console
-    from workflow.cli.final_block import print_summary
+    from workflow.cli.display.final_block import print_summary
     from workflow.driver.checkpoints import resume
     from workflow.driver.launch import continue_run, launch
 

@@ -14,9 +14,9 @@ from types import TracebackType
 from rich.console import Console
 from rich.live import Live
 
-from workflow.cli.final_block import print_summary
-from workflow.cli.log_lines import handlers_redirected
-from workflow.cli.stop_notice import announcing_stop
+from workflow.cli.display.final_block import print_summary
+from workflow.cli.display.log_lines import handlers_redirected
+from workflow.cli.display.stop_notice import announcing_stop
 from workflow.cli.watch import start_page
 from workflow.driver.checkpoints.resume import LoadedCheckpoint
 from workflow.driver.checks.study import describe_study

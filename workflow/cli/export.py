@@ -104,8 +104,7 @@ def _reworded(text: str) -> str:
 
 def describe_arrays(about: Mapping[str, Any]) -> Iterator[str]:
     """Yield the order of the channels and of the axes, which no shape shows."""
-    from workflow import off_grid
-    from workflow.contract import DataContract
+    from workflow.contract import DataContract, off_grid
 
     contract = DataContract.from_stored(about)
     for name, array in contract.arrays.items():

@@ -13,15 +13,15 @@ from typing import Any
 
 from workflow import plugins
 from workflow.cli.console import in_notebook, showing
-from workflow.cli.final_block import print_summary
+from workflow.cli.display.final_block import print_summary
 from workflow.config.loader import Config
 from workflow.driver.checkpoints.resume import LoadedCheckpoint, find
 from workflow.driver.launch import ConfigLike, PathLike, launch
 from workflow.errors import BillowError, RunFailed
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings
-from workflow.saved_objects import forget_changeable
 from workflow.utils.commands import FROM_PYTHON, spelled
+from workflow.utils.saved_objects import forget_changeable
 
 DataLike = ConfigLike | Sequence[ConfigLike]
 

@@ -55,12 +55,13 @@ def _adapt_class(cls: Any, renamed: Mapping[str, str]) -> None:
     if "model_fields" in dir(cls):  # a config section, which translates its keys itself
         cls.__signature__ = _with_old_keywords(inspect.signature(cls), renamed)
         return
+    is_native = renamed.keys() <= inspect.signature(cls.__init__).parameters.keys() and not own
     constructor = _adapt_constructor(cls)
     if own is None:  # a class has several entries if it has several paths
         _adapt_future_subclasses(cls)
-        if is_dataclass(cls):
+        if is_dataclass(cls) and not is_native:  # or each training step would come here
             _adapt_generated_constructors(cls)
-    if is_dataclass(cls):
+    if is_dataclass(cls) and "__new__" in vars(cls):
         vars(cls)["__new__"].__func__.__signature__ = inspect.signature(constructor)
 
 

@@ -7,8 +7,8 @@ from typing import Any, get_args
 
 from workflow.config.aliases import join
 from workflow.config.section import ConfigSection
-from workflow.habits import habit_hint
 from workflow.plugins import suggest_name
+from workflow.utils.habits import habit_hint
 
 
 def key_hint(

@@ -42,9 +42,9 @@ from workflow.config.yaml import (
     read_text,
 )
 from workflow.errors import ConfigError
-from workflow.habits import form_hint
 from workflow.plugins import MAX_SECONDS, explain, shorten, show
 from workflow.utils.commands import billow_command
+from workflow.utils.habits import form_hint
 
 MAX_PROBLEMS = 10  # listed in one error message
 _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations

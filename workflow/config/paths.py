@@ -16,7 +16,10 @@ from typing import Any
 from workflow.config.aliases import join
 from workflow.errors import ConfigError
 from workflow.plugins import expand_path
-from workflow.streams.files.series import ENDINGS, series_exists
+from workflow.streams.files.engines import (
+    ENDINGS,
+)
+from workflow.streams.files.series import series_exists
 
 PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")

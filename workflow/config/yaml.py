@@ -24,7 +24,7 @@ from workflow.config.aliases import join
 from workflow.config.objects import advice_for, as_use, is_code, plugin_values
 from workflow.errors import ConfigError
 from workflow.plugins import NUMBER, parse_number, shorten, show
-from workflow.saved_objects import is_module
+from workflow.utils.saved_objects import is_module
 
 MAX_FILE_BYTES = 2**20
 MAX_DEPTH = 32

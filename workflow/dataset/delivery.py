@@ -9,7 +9,7 @@ from typing import Any
 
 from workflow.dataset.exchange import BatchExchange
 from workflow.errors import PayloadLost
-from workflow.recipes import BatchRecipe
+from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ItemFetcher
 from workflow.training.counters import StepCounters

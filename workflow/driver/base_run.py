@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.cell_weights import CellWeights
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.data_path import DataPath
@@ -34,10 +34,8 @@ from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
-from workflow.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.ingest import chain as chains
-from workflow.ingest.trained_chain import may_augment
-from workflow.model_abilities import ModelAttributes
+from workflow.ingest.local.trained_chain import may_augment
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
@@ -47,6 +45,7 @@ from workflow.runtime.executor import (
     InlineExecutor,
     gather_results,
 )
+from workflow.scoring.cell_weights import CellWeights
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import Heartbeat
@@ -58,6 +57,7 @@ from workflow.training.validation.neighbours import ReplaySearch
 from workflow.training.validation.previews import predicted_fields
 from workflow.training.validation.validator import Validator
 from workflow.types import StreamState
+from workflow.utils.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
 from workflow.utils.tracebacks import describe_error, is_explained, user_lines
@@ -119,6 +119,7 @@ class BaseRun(ABC):
         self._stop = StopRequests()
         self.status = "failed"
         self.reason = ""
+        self.kind = ""
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
         self.peaks: dict[str, int] = {}
@@ -203,12 +204,13 @@ class BaseRun(ABC):
             self.journal.close()
         return summary
 
-    def _set_outcome(self, status: str, reason: str) -> None:
+    def _set_outcome(self, status: str, reason: str, kind: str = "") -> None:
         self.status = status
+        self.kind = kind
         self.reason = reason
 
     def _note_error(self, error: Exception, reason: str) -> None:
-        self._set_outcome("failed", reason)
+        self._set_outcome("failed", reason, type(error).__name__)
 
     def _close(self, executor: Executor | None) -> dict[str, Any]:
         """Stop everything that the run started, then write and return the summary."""
@@ -248,7 +250,9 @@ class BaseRun(ABC):
         """Mark the run as failed, keeping the reason of an earlier failure."""
         log.error("%s", reason, extra=UNLISTED)
         earlier = self.reason if self.status == "failed" else ""
-        self._set_outcome("failed", "; ".join(filter(None, [earlier, reason])))
+        self._set_outcome(
+            "failed", "; ".join(filter(None, [earlier, reason])), earlier and self.kind
+        )
 
     # ------------------------------------------------------------ building
 
@@ -381,7 +385,8 @@ class BaseRun(ABC):
                 self._produce()
                 # Inline, compiling and opening a stream block this thread, so a signal may raise.
                 self._stop.waiting = self.inline and self._nothing_to_save()
-                if self._may_train():
+                is_prepared = self._prepare_turn()
+                if is_prepared and self._may_train():
                     self.training.turn()  # the learners need not wait while batches are requested
                     self._feed()
                     if not self._at_step_limit():  # a turn can finish a step without any call
@@ -414,6 +419,10 @@ class BaseRun(ABC):
 
     def _nothing_to_save(self) -> bool:
         return not (self.ingest.iterations or self.training.steps)
+
+    def _prepare_turn(self) -> bool:
+        """Do what must precede further steps, and return whether it is complete."""
+        return True
 
     def _may_train(self) -> bool:
         """Return whether steps may start and batches be drawn, which a due checkpoint forbids."""
@@ -449,7 +458,7 @@ class BaseRun(ABC):
         self._watch_drops()
         if self._fixed_set or self._pretrained:
             self._compare_contracts()
-        self.validator.windows.collect(self.executor, self.feed.held_out)
+        self.validator.windows.fetch_new(self.executor, self.feed.held_out)
         self._memory.turn()
         self._caches.turn()
 
@@ -476,7 +485,7 @@ class BaseRun(ABC):
         """Return whether the step limit or the end of the data is reached, and set the status."""
         if self._at_step_limit():
             limit = self.config.limits.max_steps
-            self._set_outcome("stopped", f"limits.max_steps: {limit} reached")
+            self._set_outcome("stopped", f"limits.max_steps: {limit} reached", "limits.max_steps")
             return True
         if not (self.ingest.over() and not self.ingest.ready and self.training.idle()):
             return False

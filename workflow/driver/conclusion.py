@@ -110,7 +110,7 @@ class Conclusion:
                 break  # a replacement may never get its resources
             self._turn()
             self._watch_faults(self._training.steps)
-        self._validator.windows.collect(self._executor, self._feed.held_out)
+        self._validator.windows.fetch_new(self._executor, self._feed.held_out)
 
     def _turn(self) -> None:
         self._dispatcher.turn(TURN_S)

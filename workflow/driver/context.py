@@ -10,7 +10,7 @@ from workflow.config.loader import Config
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.recording import Recorders
 from workflow.driver.source.sources import Source
-from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.runtime.executor import Executor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
@@ -43,6 +43,7 @@ class DataContext(Protocol):
     began: float
     status: str
     reason: str
+    kind: str  # the class of the error, or the config key of the limit, that ended it
     stop_asked: str
     journal: Journal
     ledger: Ledger

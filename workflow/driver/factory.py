@@ -18,13 +18,13 @@ from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import secondary_reader
 from workflow.ingest import chain as chains
-from workflow.ingest import packing
-from workflow.ingest.cursor import MakeReader
-from workflow.ingest.member_actor import MemberActor
+from workflow.ingest.actors import packing
+from workflow.ingest.actors.cursor import MakeReader
+from workflow.ingest.actors.member_actor import MemberActor
+from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
+from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.partition import ShardGroups, WindowGroups
-from workflow.ingest.secondary_actor import SecondaryStreamActor
-from workflow.ingest.stream_join import SecondaryStream
-from workflow.ingest.transform_actor import TransformActor
+from workflow.ingest.scheduling.stream_join import SecondaryStream
 from workflow.protocols import Attack
 from workflow.runtime.executor import (
     ActorFuture,

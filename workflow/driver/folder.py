@@ -28,13 +28,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from workflow import saved_objects
 from workflow.config.loader import dump_config
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import encode
 from workflow.state.plugin_code import copy_code, references
+from workflow.utils import saved_objects
 from workflow.utils.commands import FROM_PYTHON, billow_command
 from workflow.utils.files import dated_path
 

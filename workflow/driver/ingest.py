@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from workflow.abilities.transform_abilities import HasDetector, NormalisesByChannel, supports
 from workflow.config.loader import Config
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
 from workflow.ingest import chain as chains
-from workflow.ingest import packing
+from workflow.ingest.actors import packing
 from workflow.ingest.contracts import ContractCheck
-from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.members import MemberIngest
-from workflow.ingest.ordered import OrderedStages
 from workflow.ingest.partition import ShardGroups
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.members import MemberIngest
+from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.replay.pacing import make_pacing
-from workflow.transform_abilities import HasDetector, NormalisesByChannel, supports
 
 
 def build_ingest(

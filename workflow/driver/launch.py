@@ -25,15 +25,15 @@ from workflow.driver.planning.plan import Plan, plan
 from workflow.driver.run import make_run
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
-from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.runtime.ray_private import fork_server
-from workflow.saved_objects import forget_changeable
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
 from workflow.streams.openpmd.step import take_warnings
+from workflow.utils.garbage import collection_paused
+from workflow.utils.saved_objects import forget_changeable
 
 log = logging.getLogger(__name__)
 

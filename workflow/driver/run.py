@@ -258,14 +258,17 @@ class Run(BaseRun):
             self._on_turn()
         steps.finish()
 
-    def _may_train(self) -> bool:
+    def _prepare_turn(self) -> bool:
         assert self.checkpointer is not None
         if self.checkpointer.awaits_replay():
             self.feed.look_ahead(self.training.steps, 0)
             self._feed()
-        resized = self._scaler.turn()
+        return self._scaler.turn()
+
+    def _may_train(self) -> bool:
+        assert self.checkpointer is not None
         waits = self.checkpointer.compares() or self.callbacks.pending() or self.callbacks.stop
-        return resized and super()._may_train() and not waits
+        return super()._may_train() and not waits
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""
@@ -286,7 +289,7 @@ class Run(BaseRun):
         self._on_turn()
 
     def _validate(self, step: int) -> None:
-        self.validator.watch(self.executor, self.learners, step, self.feed.moments)
+        self.validator.start_if_due(self.executor, self.learners, step, self.feed.moments)
 
     def _waiting_for(self) -> str:
         """Describe the resources or the data whose lack holds up training, or return ""."""
@@ -311,7 +314,7 @@ class Run(BaseRun):
         if (best := self.checkpointer.best) and best.ranking and best.exhausted():
             criterion = self.config.validation.criterion or "validation loss"
             why = f"no lower {criterion} since step {best.ranking.step}"
-            self._set_outcome("stopped", f"validation.patience: {why}")
+            self._set_outcome("stopped", f"validation.patience: {why}", "validation.patience")
             return True
         return self._exhausted()
 

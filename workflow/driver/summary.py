@@ -90,6 +90,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     return {
         "status": run.status,
         "reason": run.reason,
+        "kind": run.kind,
         "divergence": divergence,
         "best": _best(run),
         "checkpoint": _newest_checkpoint(run),
@@ -110,6 +111,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "losses": losses,
         "validation": run.validator.facts(),
         "baselines": run.validator.baselines.latest,
+        "other_scores": run.validator.baselines.others,
         "forgetting": {
             **run.validator.matrix.as_dict(),
             "busy_fraction": run.validator.busy_s / training_s if training_s else None,
@@ -204,7 +206,7 @@ def _steps_owed(run: DataContext, balance: Balance) -> int:
     """
     limits = run.config.limits
     if run.status == "stopped":  # a dataset may be closed at any step
-        by_limit = run.reason.startswith("limits.max_steps")
+        by_limit = run.kind == "limits.max_steps"
         return (by_limit and limits.max_steps) or run.training.steps
     samples = balance.fates["trained"] + balance.fates["untrained"]
     pacing = run.feed.pacing

@@ -11,7 +11,7 @@ import numpy as np
 
 from workflow.config.loader import Config
 from workflow.ensemble.space import ParameterSpace, grid_values
-from workflow.holdout import holds_out_member
+from workflow.scoring.holdout import holds_out_member
 from workflow.types import Array
 
 POINTS, SEEDS, PROPOSALS = 0, 1, 3  # independent random streams, beside `holdout.PURPOSE`

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import streams
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
+from workflow.arrays.stored import LARGE_BYTES
 from workflow.errors import NodeLost
-from workflow.stored import LARGE_BYTES
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep

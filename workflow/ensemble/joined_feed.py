@@ -1,15 +1,9 @@
-"""Join a member's secondary streams with its main stream, by iteration.
-
-A simulation writes to its streams in turn, and may wait for the reader of each. So all are read
-ahead, and one that has filled its window moves on once the other has had nothing for `GRACE_S`.
-An output that a secondary stream lacks is skipped, with a warning.
-"""
+"""Join a member's streams. An output that a secondary one lacks is skipped, with a warning."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,12 +14,12 @@ from workflow.ensemble.live_feed import LiveFeed
 from workflow.errors import NodeLost
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
+from workflow.streams.join import Join, JoinInput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import BASE
-from workflow.streams.openpmd.schema import MESHES, PARTICLES, Layout
+from workflow.streams.openpmd.schema import MESHES, PARTICLES, PATCHES, Layout
 from workflow.streams.openpmd.step import StreamWarnings, path_of
 from workflow.streams.sst.contact import read_contact
-from workflow.streams.status import OVER
 from workflow.types import StreamState
 
 T = TypeVar("T")
@@ -72,44 +66,34 @@ def finished_feed(files: Sequence[Path], *, name: str, layout: SourceLayout | No
 
     if not others:
         return open_main()
-    return JoinedFeed(open_main, [Secondary(path=path, options={"name": name}) for path in others])
+    secondaries = [Secondary(path=path, options={"name": name}) for path in others]
+    return JoinedFeed(open_main, secondaries, lambda join: join.list_outputs(files, layout, False))
 
 
-class _Queue:
-    """The outputs of one stream that have yet to be joined."""
+class _Stream(JoinInput[Output]):
+    """A feed, which may have yet to appear."""
 
-    def __init__(self, open_feed: Callable[[], Feed | None]) -> None:
+    def __init__(self, open_feed: Callable[[], Feed | None], window: int, live: bool) -> None:
+        super().__init__(window=window, live=live)
         self._open_feed = open_feed
-        self._scan_at = 0.0
         self.feed = open_feed()
-        self.outputs: deque[Output] = deque()
-        self.read_at = time.monotonic()  # when the newest arrived, or the stream ended
-        self.empty_at = 0.0  # up to which no further one has arrived
-        self.is_over = False
         self.has_matched = False  # with the main stream
 
-    def read(self, most: int) -> None:
-        """Take one more output, unless there are `most` already."""
-        now = time.monotonic()
-        if self.feed is None and now >= self._scan_at:
-            self._scan_at = now + SCAN_S
+    def poll(self, writer_at: float) -> tuple[int, Output] | None:
+        if self.feed is None and time.monotonic() >= self.empty_at + SCAN_S:
+            self.empty_at = time.monotonic()
             self.feed = self._open_feed()
-            self.empty_at = now
-        if self.feed is None or self.is_over or len(self.outputs) >= most:
-            return
-        output = self.feed.poll()
-        if output is not None:
-            self.outputs.append(output)
-            self.read_at = now
-        elif self.feed.state() in OVER:
-            self.is_over = True
-            self.read_at = now
-        else:
-            self.empty_at = self.feed.empty_at
+        if self.feed is None:
+            return None
+        if isinstance(self.feed, StreamFeed):
+            self.feed.note_writer_at(writer_at)
+        if output := self.feed.poll():
+            return output.iteration, output
+        self.empty_at = self.feed.empty_at
+        return None
 
-    def is_silent(self, other: _Queue, seconds: float) -> bool:
-        """Return whether it has had nothing for so long after the last news of both streams."""
-        return self.empty_at > max(self.read_at, other.read_at) + seconds
+    def state(self) -> StreamState:
+        return self.feed.state() if self.feed else StreamState.RUNNING
 
 
 class JoinedFeed:
@@ -117,94 +101,60 @@ class JoinedFeed:
 
     pid: int | None = None
 
-    def __init__(self, open_main: MakeFeed, secondaries: Sequence[Secondary]) -> None:
-        self._main = _Queue(open_main)
-        self._others: list[tuple[Secondary, _Queue]] = []
-        self._ahead = 1 + max(secondary.window for secondary in secondaries)
+    def __init__(
+        self,
+        open_main: MakeFeed,
+        secondaries: Sequence[Secondary],
+        prepare: Callable[[Join[Output]], None] = lambda join: None,
+    ) -> None:
+        self._main = _Stream(open_main, max(one.window for one in secondaries), live=True)
+        self._others: dict[_Stream, Secondary] = {}
         self._warnings = StreamWarnings(secondaries[0].options["name"])
         self.empty_at = 0.0
         try:
-            for secondary in secondaries:
-                self._others.append((secondary, _Queue(secondary.open)))
+            for one in secondaries:
+                stream = _Stream(one.open, one.window, detect_engine(one.path) == "sst")
+                self._others[stream] = one
+                if stream.feed is None and not one.follows:
+                    raise _missing(one)
+            waits_s = (GRACE_S, LAST_OUTPUT_S) if secondaries[0].follows else ()
+            self._join = Join(self._main, [*self._others], *waits_s)
+            prepare(self._join)
         except BaseException:
             self.close()
             raise
 
     def poll(self) -> Output | None:
-        main = self._main
-        main.read(self._ahead)
-        is_decided = [self._advance(secondary, queue) for secondary, queue in self._others]
-        if main.outputs and all(is_decided):
-            return self._join(main.outputs.popleft())
-        self.empty_at = main.empty_at
-        if main.is_over and not main.outputs:
-            self._require_matches()
-        return None
-
-    def _join(self, output: Output) -> Output | None:
-        is_complete = True
-        for secondary, queue in self._others:
-            if queue.outputs and queue.outputs[0].iteration == output.iteration:
-                output = _joined(output, queue.outputs.popleft())
-                queue.has_matched = True
+        if (found := self._join.poll()) is None:
+            self.empty_at = self._main.empty_at
+            for stream, secondary in self._others.items() if self._join.is_over() else ():
+                if stream.feed is None:
+                    raise _missing(secondary)
+                if not stream.has_matched:
+                    path = secondary.path
+                    raise NodeLost(f"{path} has no iteration in common with its main stream")
+            return None
+        output, matches = found
+        for (stream, secondary), match in zip(self._others.items(), matches, strict=True):
+            if match is not None:
+                output = _joined(output, match)
+                stream.has_matched = True
+            elif not stream.outputs and stream.state() is StreamState.PRODUCER_LOST:
+                raise NodeLost(f"it did not close {secondary.path}")
             else:
-                is_complete = False
                 why = f"outputs that {secondary.path} lacks are skipped"
                 self._warnings.warn(why, why, iteration=output.iteration)
-        return output if is_complete else None
-
-    def _advance(self, secondary: Secondary, queue: _Queue) -> bool:
-        """Read towards the main stream's oldest output. Return whether its match is decided."""
-        main = self._main
-        if isinstance(queue.feed, StreamFeed) and main.outputs:
-            queue.feed.note_writer_at(math.inf if main.is_over else main.outputs[-1].iteration)
-        queue.read(1 + secondary.window)
-        if not main.outputs:
-            is_full = len(queue.outputs) > secondary.window
-            if queue.outputs and (main.is_over or (is_full and main.is_silent(queue, GRACE_S))):
-                queue.outputs.popleft()  # or the simulation would wait for its reader
-            return False
-        while queue.outputs and queue.outputs[0].iteration < main.outputs[0].iteration:
-            queue.outputs.popleft()
-        if queue.outputs:
-            return True
-        if queue.is_over:
-            if queue.feed is not None and queue.feed.state() is StreamState.PRODUCER_LOST:
-                raise NodeLost(f"it did not close {secondary.path}")
-            return True
-        if not secondary.follows:
-            if queue.feed is None:
-                raise _missing(secondary)
-            return False
-        if main.is_over:
-            return queue.is_silent(main, LAST_OUTPUT_S)
-        return len(main.outputs) > secondary.window and queue.is_silent(main, GRACE_S)
-
-    def _require_matches(self) -> None:
-        for secondary, queue in self._others:
-            if queue.feed is None:
-                raise _missing(secondary)
-            if not queue.has_matched:
-                raise NodeLost(f"{secondary.path} has no iteration in common with its main stream")
+        return output if all(matches) else None
 
     def state(self) -> StreamState:
-        main = self._main
-        assert main.feed is not None
-        is_open = main.outputs or not main.is_over or self._has_open_stream()
-        return StreamState.RUNNING if is_open else main.feed.state()
-
-    def _has_open_stream(self) -> bool:
-        """Return whether the simulation may still be writing to a live secondary stream."""
-        return any(
-            isinstance(queue.feed, LiveFeed)
-            and not (queue.is_over or queue.is_silent(self._main, LAST_OUTPUT_S))
-            for _, queue in self._others
-        )
+        unfinished = (one for one in self._others if one.live and one.feed and not one.is_over)
+        is_quiet = all(one.is_silent(self._main, LAST_OUTPUT_S) for one in unfinished)
+        return self._main.state() if self._join.is_over() and is_quiet else StreamState.RUNNING
 
     def close(self) -> None:
-        for queue in (self._main, *(queue for _, queue in self._others)):
-            if queue.feed is not None:
-                queue.feed.close()
+        for stream in (self._main, *self._others):
+            if stream.feed is not None:
+                stream.feed.close()
 
 
 def _missing(secondary: Secondary) -> NodeLost:
@@ -223,15 +173,28 @@ def _joined(main: Output, secondary: Output) -> Output:
     return replace(main, content=content, digest=main.digest + secondary.digest)
 
 
+def _children(layout: Layout, root: str) -> tuple[str, ...]:
+    inside = (name for name in (*layout.groups, *layout.variables) if name.startswith(root))
+    return tuple({f"{root}{name[len(root) :].partition('/')[0]}/" for name in inside})
+
+
+def _patches(layout: Layout, species: str) -> list[Any]:
+    """Return where each box of a species lies, and which rows it has."""
+    names = sorted(name for name in layout.variables if name.startswith(species + PATCHES))
+    return [block.tolist() for name in names for _, block in layout.variables[name].blocks]
+
+
 def _in_groups_of(main: Layout, secondary: Layout) -> Layout:
-    """Move records to the main stream's groups, without the meshes and species that it has."""
+    """Move records to the main stream's groups, without those that it has."""
     moves = {}
     for key, default in GROUPS.items():
         own = path_of(secondary.attributes.get(key), default)
         moves[BASE + own] = BASE + path_of(main.attributes.get(key), own)
-    taken = tuple(
-        f"{group}/" for group in main.groups if f"{group.rpartition('/')[0]}/" in moves.values()
-    )
+    (_, meshes), (own_species, species) = moves.items()
+    taken = _children(main, meshes)
+    for root in _children(main, species):
+        is_alike = _patches(main, root) == _patches(secondary, own_species + root[len(species) :])
+        taken += _children(main, root) if is_alike else (root,)  # or its rows would not match
 
     def moved(items: Mapping[str, T]) -> dict[str, T]:
         found = {}

@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow import plugins
+from workflow.abilities.source_abilities import close_iterations
 from workflow.config.loader import Config
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import MemberSpec
 from workflow.errors import ConfigError
 from workflow.protocols import Producer
-from workflow.source_abilities import close_iterations
 from workflow.streams.generator import build_producer
 from workflow.types import Frame, Hosting, Series
 

@@ -254,7 +254,8 @@ class Multiplexer:
             self._queued_s = min(self._queued_s, QUEUED_S)
         state = "retrying" if member.attempt <= self._ensemble.retries else "failed"
         self._report(member.spec, state, member.attempt, why=why)
-        log.warning("Attempt %d of member %d failed: %s", member.attempt, index, why)
+        kind = {"kind": "lost member"}
+        log.warning("Attempt %d of member %d failed: %s", member.attempt, index, why, extra=kind)
         failed = sum(other.state == "failed" for other in self._history.members)
         allowed = math.ceil(round(self._ensemble.max_failed * self._size, 6))
         if failed > min(allowed, self._size - 1):

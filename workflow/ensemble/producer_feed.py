@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from workflow.abilities.source_abilities import discard_iterations
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import Output
 from workflow.ensemble.members import MemberProducer
 from workflow.errors import NodeLost
-from workflow.source_abilities import discard_iterations
 from workflow.streams.generator import GeneratorProducer, is_generator
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.layout import build_layout

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from workflow import ragged
+from workflow.abilities import ragged
+from workflow.arrays.stored import fetched, is_intact
 from workflow.errors import CheckpointError, ConfigError
-from workflow.fingerprints import TRAINED, TrainedFrames
 from workflow.protocols import Normaliser
+from workflow.scoring.fingerprints import TRAINED, TrainedFrames
 from workflow.state.checkpoint import read_samples
-from workflow.stored import fetched, is_intact
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.types import Array, Box, Sample
+from workflow.types import Box, Sample
+from workflow.utils.prefixes import under
 
 
 def held_out_windows(
@@ -24,7 +24,7 @@ def held_out_windows(
 ) -> HeldOutWindows:
     """Return the intact validation samples by window; for the options, see `HeldOutWindows`."""
     windows = HeldOutWindows(windows=1, keep=1, normaliser=normaliser, **options)
-    if state := _under("held_out/", read_samples(checkpoint)):
+    if state := under("held_out/", read_samples(checkpoint)):
         windows.load_state(state)
     return windows
 
@@ -55,12 +55,12 @@ def held_out_samples(checkpoint: Path) -> list[Sample]:
 def replay_samples(checkpoint: Path) -> list[Sample]:
     """Return the samples of the built-in replay shards, without their times and places."""
     try:
-        arrays = _under("replay/", read_samples(checkpoint))
+        arrays = under("replay/", read_samples(checkpoint))
     except CheckpointError:  # only its weights are intact
         return []
     found = []
     for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
-        samples = ragged.split(_under(name.replace("/keys", "/data/"), arrays))
+        samples = ragged.split(under(name.replace("/keys", "/data/"), arrays))
         for slot, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
             sample = samples[slot]
             if not is_intact(sample.values()):
@@ -75,7 +75,3 @@ def replay_samples(checkpoint: Path) -> list[Sample]:
                 )
             )
     return found
-
-
-def _under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
-    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}

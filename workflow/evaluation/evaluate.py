@@ -13,16 +13,17 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins, ragged
+from workflow import plugins
+from workflow.abilities import ragged
 from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.evaluation.trained import TrainedRun, find_trained_run, load_export
 from workflow.evaluation.validation_loss import validation_losses
-from workflow.ingest.offline import each_frame
-from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.unseen_data import Data, as_paths, find_simulations, read_simulations
+from workflow.ingest.local.offline import each_frame
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.unseen_data import Data, as_paths, find_simulations, read_simulations
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command

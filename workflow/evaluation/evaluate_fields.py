@@ -13,21 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow import plugins
-from workflow.cell_weights import CellWeights
-from workflow.config.loader import Config
-from workflow.context_arrays import without_context
-from workflow.contract import DataContract
-from workflow.driver.folder import write_json
-from workflow.errors import DataError
-from workflow.evaluation.checkpoint_samples import stored_held_out_samples
-from workflow.evaluation.trained import TrainedRun
-from workflow.field_scores import levels_differ
-from workflow.ingest import chain as chains
-from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.trained_chain import for_trained_model, may_augment
-from workflow.ingest.unseen_data import Simulation
-from workflow.member_scores import Origin
-from workflow.model_abilities import (
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.model_abilities import (
     HasRecords,
     ModelAttributes,
     NamesChannels,
@@ -35,9 +22,22 @@ from workflow.model_abilities import (
     given_fields,
     supports,
 )
+from workflow.arrays.stored import fetched
+from workflow.config.loader import Config
+from workflow.contract import DataContract
+from workflow.driver.folder import write_json
+from workflow.errors import DataError
+from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.evaluation.trained import TrainedRun
+from workflow.ingest import chain as chains
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.trained_chain import for_trained_model, may_augment
+from workflow.ingest.local.unseen_data import Simulation
 from workflow.protocols import Transform
-from workflow.scores import verdict
-from workflow.stored import fetched
+from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.field_scores import levels_differ
+from workflow.scoring.member_scores import Origin
+from workflow.scoring.scores import verdict
 from workflow.training.validation.field_comparison import warn_of_shared_scale
 from workflow.training.validation.nearest_design import NearestDesign
 from workflow.training.validation.scoring import Normalisation

@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins, ragged
+from workflow import plugins
+from workflow.abilities import ragged
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.evaluation.trained import TrainedRun, find_trained_run

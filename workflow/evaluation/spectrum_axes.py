@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Protocol
 
 from workflow import plugins
+from workflow.abilities.transform_abilities import HasDetector, species_of, supports
 from workflow.config.loader import Config
 from workflow.errors import BillowError
-from workflow.ingest.detectors import Detectors, recorded_detectors
-from workflow.ingest.offline import is_live
-from workflow.ingest.unseen_data import is_config, load_source
+from workflow.ingest.local.detectors import Detectors, recorded_detectors
+from workflow.ingest.local.offline import is_live
+from workflow.ingest.local.unseen_data import is_config, load_source
 from workflow.protocols import Transform
-from workflow.transform_abilities import HasDetector, species_of, supports
 from workflow.types import Array, SpectrumAxis
 
 log = logging.getLogger(__name__)

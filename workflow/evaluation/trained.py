@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import plugins
+from workflow.abilities.model_abilities import network_seed
+from workflow.abilities.transform_abilities import augments, supports
 from workflow.compat.stored_text import keep_stored_text
 from workflow.config.loader import Config, read_config
 from workflow.contract import DataContract
@@ -19,10 +21,9 @@ from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.pretrained import with_fields
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import replay_samples, trained_frames
-from workflow.fingerprints import overlap_warning
-from workflow.ingest.unseen_data import source_config
-from workflow.model_abilities import network_seed
+from workflow.ingest.local.unseen_data import source_config
 from workflow.protocols import Transform
+from workflow.scoring.fingerprints import overlap_warning
 from workflow.state.checkpoint import (
     FACTS,
     best_or_all,
@@ -34,7 +35,6 @@ from workflow.state.checkpoint import (
 )
 from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.source_facts import layout_overrides, source_facts
-from workflow.transform_abilities import augments, supports
 from workflow.types import Sample
 
 log = logging.getLogger(__name__)

@@ -12,18 +12,19 @@ from typing import Any
 
 import numpy as np
 
-from workflow import plugins, stored
-from workflow.context_arrays import without_context
+from workflow import plugins
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.model_abilities import given_fields
+from workflow.abilities.transform_abilities import parameter_names, species_of, taken_arrays
+from workflow.arrays import stored
 from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
 from workflow.inference.memory_states import MemoryStates
 from workflow.ingest import chain as chains
-from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.trained_chain import for_trained_model
-from workflow.model_abilities import given_fields
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.trained_chain import for_trained_model
 from workflow.protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.transform_abilities import parameter_names, species_of, taken_arrays
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 from workflow.windows.steps import TARGET
@@ -54,7 +55,7 @@ class BoxResult:
         truth: The observed target, if the actor is to return it.
         forecasts: Its output for `forecast_iteration`, the next one.
         anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/formats.md.
-        vortex_score: That of the predicted clouds; see `workflow.scores.vortex_score`.
+        vortex_score: That of the predicted clouds; see `workflow.scoring.scores.vortex_score`.
         latent: The latent vector of its cloud.
         member: The index of its ensemble member.
         reason: Why the box has no prediction, or "".

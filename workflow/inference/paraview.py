@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import ResamplesAxes, supports
 from workflow.contract import DataContract
 from workflow.errors import ConfigError
 from workflow.inference.actor import BoxResult
@@ -20,7 +21,6 @@ from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.openpmd.schema import AXES
 from workflow.streams.vtk.remote import VtkStore
-from workflow.transform_abilities import ResamplesAxes, supports
 from workflow.types import Array, Frame
 from workflow.windows.steps import EDGES, POSITIONS, TARGET
 

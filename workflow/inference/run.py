@@ -22,7 +22,7 @@ from workflow.inference.pool import ActorPool
 from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
-from workflow.ingest.pipeline import DropReport
+from workflow.ingest.local.pipeline import DropReport
 from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor

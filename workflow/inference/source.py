@@ -13,11 +13,11 @@ from typing import Any
 
 from workflow.contract import DataContract
 from workflow.errors import ConfigError
-from workflow.ingest.offline import (
+from workflow.ingest.local.offline import (
     Iteration,
 )
-from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.unseen_data import is_stream, read_simulations, source_config
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.unseen_data import is_stream, read_simulations, source_config
 from workflow.protocols import Transform
 from workflow.streams.readers.copier import POLL_S
 

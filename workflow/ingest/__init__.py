@@ -1,7 +1,5 @@
 """Conversion of frames to training samples.
 
-The `coordinator` in the driver assigns the boxes of each iteration to transform actors
-(`transform_actor`), which read them from the stream, join secondary streams and apply the `chain`
-of transforms. `messages` defines what they exchange, and `in_flight` tracks each iteration until
-its samples are ready for replay.
+In the driver, `scheduling` assigns the boxes of each iteration to the `actors`, which read them and
+apply the `chain` of transforms. `local` does the same in one process. They share the other modules.
 """

@@ -10,15 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow import off_grid
-from workflow import transform_abilities as abilities
-from workflow.contract import ArrayMeaning, DataContract, Difference, Quantity, differences
-from workflow.contract.comparison import is_same_direction
-from workflow.contract.units import unit_text
-from workflow.ingest.chain.description import is_available
-from workflow.protocols import Transform
-from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
-from workflow.transform_abilities import (
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.transform_abilities import (
     AdoptsUnit,
     ConvertsUnits,
     DescribesArrays,
@@ -26,6 +19,19 @@ from workflow.transform_abilities import (
     NamesParameters,
     supports,
 )
+from workflow.contract import (
+    ArrayMeaning,
+    DataContract,
+    Difference,
+    Quantity,
+    differences,
+    off_grid,
+)
+from workflow.contract.comparison import is_same_direction
+from workflow.contract.units import unit_text
+from workflow.ingest.chain.description import is_available
+from workflow.protocols import Transform
+from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.types import Frame, Unit
 
 log = logging.getLogger(__name__)

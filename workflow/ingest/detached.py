@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from workflow import stored
+from workflow.arrays import stored
+from workflow.arrays.stored import Source
 from workflow.runtime.executor import ConcatRefs, Executor
-from workflow.stored import Source
 from workflow.types import Frame, Sample
 
 Item = TypeVar("Item", bound=Sample | Frame)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from workflow.abilities.source_abilities import member_of
+from workflow.abilities.transform_abilities import HasDetector, supports
 from workflow.ingest import chain as chains
 from workflow.protocols import Arrival, Transform
-from workflow.source_abilities import member_of
-from workflow.transform_abilities import HasDetector, supports
 from workflow.types import Dropped, Frame
 from workflow.windows import Instant, OutputPeriod
 from workflow.windows.period import own_iteration

@@ -23,9 +23,11 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from workflow.arrays.stored import Source
 from workflow.contract import DataContract
+from workflow.ingest.chain import measure
 from workflow.ingest.sample_table import SampleTable
-from workflow.stored import Source
+from workflow.protocols import Normaliser, Transform
 from workflow.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
 from workflow.windows.division import Findings, Outline
 
@@ -138,6 +140,14 @@ class SampleResult:
     compute_s: float = 0.0
     groups: Sequence[int] = (0,)  # the replay server that each list of samples is for
     detached: DetachedPieces | None = None  # if any sample has stored arrays
+
+    def add(self, made: Sample | Frame, chain: Sequence[Transform], by: Normaliser | None) -> None:
+        """Enter a sample and any moments `by` a normaliser, or a frame that awaits its window."""
+        if isinstance(made, Sample):
+            self.made.moments += [] if by is None else [measure(chain, by, made)]
+            self.kept_bytes += sum(array.nbytes for array in made.arrays.values())
+        self.made.boxes.append(made.box.index)
+        self.made.fingerprints.append(made.fingerprint)
 
 
 @dataclass(kw_only=True)

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import MergesStacked, supports
 from workflow.protocols import Normaliser
-from workflow.transform_abilities import MergesStacked, supports
 from workflow.types import Array
 
 Moments = Mapping[str, Array]

@@ -139,7 +139,7 @@ class HeldOutSelector:
     def choose(self, iteration: int, member: Member | None = None) -> bool:
         """Count an iteration and return whether it is used for validation.
 
-        A member is held out whole; see `workflow.holdout`.
+        A member is held out whole; see `workflow.scoring.holdout`.
         """
         if member is not None:
             return member.held_out and self.every > 0

@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 from workflow.ingest import moments
-from workflow.ingest.moments import Moments, SampleMoments
-
-
-class Row(NamedTuple):
-    """One sample or frame. It has no moments if it was not measured."""
-
-    box: int
-    fingerprint: int
-    moments: Moments | None = None
+from workflow.ingest.moments import SampleMoments
 
 
 class SampleTable:
@@ -23,27 +15,18 @@ class SampleTable:
 
     Attributes:
         boxes: Their indices.
-        fingerprints: Of the frames that they were read as; see `workflow.fingerprints`.
+        fingerprints: Of the frames that they were read as; see `workflow.scoring.fingerprints`.
         moments: Of each, or none if they were not measured.
     """
 
     __slots__ = ("boxes", "fingerprints", "moments")
 
     def __init__(
-        self,
-        boxes: Sequence[int] = (),
-        fingerprints: Sequence[int] = (),
-        moments: SampleMoments = (),
+        self, boxes: Iterable[int] = (), marks: Iterable[int] = (), moments: Any = None
     ) -> None:
-        self.boxes = boxes
-        self.fingerprints = fingerprints
-        self.moments = moments
-
-    @classmethod
-    def of(cls, rows: Sequence[Row]) -> SampleTable:
-        """Return the table of these rows."""
-        measured = [row.moments for row in rows if row.moments is not None]
-        return cls([row.box for row in rows], [row.fingerprint for row in rows], measured)
+        self.boxes = [*boxes]
+        self.fingerprints = [*marks]
+        self.moments: Any = [] if moments is None else moments
 
     def __len__(self) -> int:
         return len(self.boxes)

@@ -10,9 +10,9 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from workflow.abilities.source_abilities import member_of
+from workflow.arrays.ranges import Draw
 from workflow.protocols import Arrival
-from workflow.ranges import Draw
-from workflow.source_abilities import member_of
 from workflow.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles

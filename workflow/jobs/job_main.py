@@ -35,7 +35,7 @@ from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
-from workflow.state.liveness import read_summary
+from workflow.state.liveness import ending_kind, read_summary
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.processes import PYTHON
 
@@ -130,8 +130,8 @@ class Supervisor:
         return code
 
     def _infrastructure_failed(self) -> bool:
-        reason = str((read_summary(self._folder) or {}).get("reason"))
-        return reason.startswith(tuple(f"{kind.__name__}: " for kind in INFRASTRUCTURE))
+        kind = ending_kind(read_summary(self._folder) or {})
+        return kind in {error.__name__ for error in INFRASTRUCTURE}
 
     def _simulation_succeeded(self, allocation: Allocation, code: int) -> bool:
         """Let a simulation whose stream has ended finish its other output, and report a failure."""

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 from workflow.config.loader import Config
-from workflow.saved_objects import is_saved
 from workflow.state.plugin_code import OWN, references
+from workflow.utils.saved_objects import is_saved
 
 
 def plugin_modules(config: Config) -> list[str]:

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
+from workflow.arrays.digests import digest_of
 from workflow.config.loader import Config
-from workflow.digests import digest_of
 from workflow.errors import ConfigError
 from workflow.loggers.progress import FOLDER, LoggerProgress
 from workflow.state.journal import Journal, encode, run_file

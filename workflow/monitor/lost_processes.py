@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
 from workflow.monitor.run_stats import one_line, sanitise, step_of
@@ -10,7 +9,6 @@ from workflow.state.journal import Event
 from workflow.state.liveness import RunStatus
 
 MAX_LISTED = 500
-LOSS_WARNING = re.compile(r"(?:[Tt]he )?(\S+) (?:was lost|failed; the run continues): ")
 
 
 @dataclass

@@ -9,19 +9,10 @@ from collections.abc import Callable
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.lost_processes import LostProcesses, process_name
 from workflow.monitor.run_stats import RunStats, as_int, numbers, sanitise, step_of
-from workflow.state.journal import Event, number
+from workflow.state.journal import ACTORS, Event, number
 
 CURVES = 64  # per chart
-PROCESSES = (
-    "learner",
-    "transform",
-    "shard",
-    "reducer",
-    "producer",
-    "partner",
-    "recorder",
-    "evaluator",
-)
+PROCESSES = (*ACTORS.values(), "producer", "recorder")
 FAULTS = tuple(f"{process}/lost" for process in PROCESSES)
 JOINS = ("producer/start", *(f"{process}/join" for process in PROCESSES))
 NOTES = 200  # kept from the start of a run, and as many from its end

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from workflow.diagnosis.report import Incident, stored_diagnosis
 from workflow.errors import DataError
-from workflow.monitor.lost_processes import LOSS_WARNING
 from workflow.monitor.overview import RunOverview
-from workflow.monitor.run_stats import EnsembleProgress, as_int, sanitise
+from workflow.monitor.run_stats import EnsembleProgress, RunWarning, as_int, sanitise
 from workflow.monitor.wording import counted
 from workflow.state.divergence import describe_divergence
 from workflow.state.liveness import RunStatus
@@ -20,7 +18,6 @@ from workflow.utils.credentials import hide_in_text
 MAX_MEMBERS = 20  # failed ones that are listed
 MAX_INCIDENTS = 20
 SAME_FAULT_S = 5.0  # between a process's loss and the incident that describes it
-MEMBER_WARNING = re.compile(r"Attempt \d+ of member \d+ failed|Members that failed every attempt")
 
 
 class Problem(NamedTuple):
@@ -42,7 +39,7 @@ def list_problems(
     warnings = [
         warning.words()
         for warning in overview.tally.warnings.kinds.values()
-        if not _is_about_fault(warning.text, overview)
+        if not _is_about_fault(warning, overview)
     ]
     if folder is not None:
         warnings += _other_incidents(overview, status, folder)
@@ -107,10 +104,10 @@ def _failed_members(ensemble: EnsembleProgress, status: RunStatus) -> Iterator[s
         )
 
 
-def _is_about_fault(warning: str, overview: RunOverview) -> bool:
-    if match := LOSS_WARNING.match(warning):
-        return any(lost.name == match[1] for lost in overview.lost.listed)
-    return bool(overview.tally.ensemble.failures and MEMBER_WARNING.match(warning))
+def _is_about_fault(warning: RunWarning, overview: RunOverview) -> bool:
+    if warning.kind == "lost member":
+        return bool(overview.tally.ensemble.failures)
+    return any(warning.kind == f"lost {lost.name}" for lost in overview.lost.listed)
 
 
 def _other_incidents(overview: RunOverview, status: RunStatus, folder: Path) -> Iterator[str]:

@@ -28,14 +28,14 @@ import yaml
 
 from workflow.compat.saved_config import read_saved
 from workflow.errors import DataError
-from workflow.garbage import collection_paused
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise
-from workflow.scores import verdict
+from workflow.scoring.scores import verdict
 from workflow.state.journal import Event
 from workflow.state.journal_reader import EventBatches, require_journal_files
 from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
+from workflow.utils.garbage import collection_paused
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # the journal's encoding of non-finite numbers
 EAGER_BYTES = 2**23  # a longer journal is read when a table is first used

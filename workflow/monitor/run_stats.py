@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
@@ -15,9 +16,10 @@ from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
 from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_input
+from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
-from workflow.state.journal import Event, number
+from workflow.state.journal import ACTORS, Event, number
 from workflow.state.ledger import ByteCounts
 from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
@@ -25,6 +27,7 @@ METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
 HELD_OUT_LOSS = "validation loss"
+OLD_LOSS = re.compile(r"(?:[Tt]he |Attempt \d+ of )?(\S+)(?: \d+)? (?:was lost|failed\b[^:]*): ")
 WARNING = "log/warning"  # the event
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
@@ -105,6 +108,7 @@ class RunWarning:
     process: str
     text: str
     similar: int = 0
+    kind: str = ""
 
     def words(self) -> str:
         process = "" if self.process == "driver" else f"{self.process}: "
@@ -126,6 +130,8 @@ class WarningList:
             first.similar += text != first.text  # a resumed run repeats its warnings
         elif len(self.kinds) < MAX_KINDS:
             self.kinds[kind] = RunWarning(event["t"], sanitise(event.get("process"), 40), text)
+            old = OLD_LOSS.match(text)  # older journals have no kinds
+            self.kinds[kind].kind = sanitise(event.get("kind", f"lost {old[1]}" if old else ""))
 
     def lines(self) -> list[str]:
         return [warning.words() for warning in self.kinds.values()]
@@ -416,17 +422,9 @@ class RunStats:
         metric, value = sanitise(event.get("metric"), 60), number(event.get("value"))
         if value is None or (metric not in self.baselines and len(self.baselines) >= METRICS):
             return
-        beaten: list[str] = []
-        unbeaten: list[str] = []
-        for name, baseline in numbers(event.get("baselines")).items():
-            if not math.isnan(baseline):
-                (beaten if value < baseline else unbeaten).append(f"{name} ({baseline:.3g})")
-        self.beaten[metric] = bool(unbeaten)
-        groups = {"LOSES to": unbeaten, "beats": beaten}
-        verdict = " but ".join(f"{verb} {', '.join(some)}" for verb, some in groups.items() if some)
-        words = f"{metric}: the model ({value:.3g}) {verdict or 'has no baseline'}"
-        floor = number(event.get("floor"))
-        self.baselines[metric] = words if floor is None else f"{words}; the floor is {floor:.3g}"
+        errors = {n: e for n, e in numbers(event.get("baselines")).items() if not math.isnan(e)}
+        self.beaten[metric] = bool(better_baselines(value, errors))
+        self.baselines[metric] = verdict(metric, value, errors, number(event.get("floor")))[:-1]
 
     def _ensemble_member(self, event: Event) -> None:
         self.ensemble.add(event)
@@ -567,14 +565,11 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "forgetting/loss": RunStats._forgetting_loss,
     "learner/join": RunStats._learner_join,
     "learner/leave": RunStats._learner_left,
+    **{f"{actor}/lost": RunStats._node_lost for actor in ACTORS.values()},
     "learner/lost": RunStats._learner_lost,
     "learner/wait_s": RunStats._learner_wait,
     "learner/late": RunStats._learner_late,
     "transform/join": RunStats._transform_join,
-    "transform/lost": RunStats._node_lost,
-    "shard/lost": RunStats._node_lost,
-    "reducer/lost": RunStats._node_lost,
-    "evaluator/lost": RunStats._node_lost,
     "reduce/update": RunStats._reduce_update,
     "reduce/skipped": RunStats._reduce_skipped,
     "vote/excluded": RunStats._excluded,

@@ -39,14 +39,14 @@ class _Collector(WarningHandler):
     def __init__(self) -> None:
         super().__init__()
         self.folder: Path | None = None
-        self._held: list[tuple[str, str]] = []
+        self._held: list[tuple[str, str, str]] = []
         self._writing = False
         self._receiving = threading.Lock()
 
-    def keep(self, text: str) -> bool:
+    def keep(self, text: str, kind: str = "") -> bool:
         of_this_run = _current.get() in (self, None)  # another thread may drive another run
         if of_this_run:
-            self._add(DRIVER, text)
+            self._add(DRIVER, text, kind)
         return False
 
     def receive(self) -> None:
@@ -62,14 +62,14 @@ class _Collector(WarningHandler):
         while not ended.wait(POLL_S):
             self.receive()
 
-    def _add(self, process: str, text: str) -> bool:
+    def _add(self, process: str, text: str, kind: str = "") -> bool:
         # Each reader begins a stream's warning with its own name for the stream.
         key = text.partition(": ")[2] if text.endswith(ONCE) else text
         assert self.lock is not None
         with self.lock:
             if self._writing or not self._limiter.admits(key):  # a failed write logs an error
                 return False
-            self._held.append((process, text.removesuffix(ONCE)))
+            self._held.append((process, text.removesuffix(ONCE), kind))
             self.flush()
         return True
 
@@ -85,8 +85,8 @@ class _Collector(WarningHandler):
             self._writing = True
             try:
                 with suppress(OSError), Journal(self.folder / FILE, "warnings") as journal:
-                    for process, text in self._held:
-                        journal.write(WARNING, process=process, why=text)
+                    for process, text, kind in self._held:
+                        journal.write(WARNING, process=process, why=text, kind=kind)
                     self._held.clear()
             finally:
                 self._writing = False

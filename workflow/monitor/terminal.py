@@ -86,7 +86,7 @@ class LiveView:
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")
         state = self.state(time.time())
-        at_a_limit = state.state == "stopped" and state.why.startswith(("limits.", "validation."))
+        at_a_limit = state.kind in ("limits.max_steps", "validation.patience")
         colour = COLOURS["ended" if at_a_limit else state.state]
         curves = {"loss": self.tally.loss, "validation loss": self.tally.held_out}
         for label, text in self.rows():

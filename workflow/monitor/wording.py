@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from workflow.scoring.field_scores import FIELD_SCORES
 from workflow.state.journal import number
 from workflow.windows.tracks import FILLING, HELD_OUT
 
@@ -54,7 +55,7 @@ def explain_metric(metric: str) -> str:
     definitions = {
         "W1": f"the Wasserstein distance between model and truth in {subject}",
         "CRPS": f"the mean error of the model's draws of {subject}, less half their own spread",
-        "VRMSE": "the RMS error divided by the true field's standard deviation",
+        **{score.name: score.definition for score in FIELD_SCORES},
     }
     return f"{kind} is {definitions[kind]}." if kind in definitions else ""
 

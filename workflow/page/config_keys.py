@@ -15,8 +15,8 @@ from workflow.config.schema import LearnersConfig
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
 from workflow.monitor.run_stats import numbers
-from workflow.saved_objects import USE
 from workflow.utils.credentials import hide_credentials
+from workflow.utils.saved_objects import USE
 
 SECTION = re.compile(r"^(?=[a-z_]+:)", re.MULTILINE)
 

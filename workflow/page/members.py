@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from workflow.member_scores import varied_parameters
 from workflow.monitor.run_stats import numbers, sanitise, step_of
 from workflow.page.charts import Chart, ChartInfo, ScatterChart
+from workflow.scoring.member_scores import varied_parameters
 from workflow.state.journal import Event
 
 PREFIX = "ensemble/error "

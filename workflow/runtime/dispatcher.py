@@ -12,8 +12,8 @@ from weakref import WeakKeyDictionary
 
 from workflow.diagnosis.collector import DELIBERATE
 from workflow.errors import BillowError, NodeLost
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, result_of
-from workflow.state.journal import Journal
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, ProcessInfo, result_of
+from workflow.state.journal import ACTORS, Journal
 from workflow.state.ledger import Ledger
 
 log = logging.getLogger(__name__)
@@ -203,7 +203,8 @@ class RestartBudget:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
         if why.startswith(DELIBERATE):
             return
-        log.warning("%s was lost: %s", name, why.removeprefix(f"{name}: "))
+        cause = why.removeprefix(f"{name}: ")
+        log.warning("%s was lost: %s", name, cause, extra={"kind": f"lost {name}"})
         self.by_node[name] = self.by_node.get(name, 0) + 1
         now = self.clock()
         progress = self.progress()
@@ -243,6 +244,23 @@ class DriverContext:
     journal: Journal
     restarts: RestartBudget
     patience_s: float  # timeout for a quorum, or for a shard or reducer to respond
+
+    def started(self, node: ActorHandle, process: ProcessInfo, *, joins: bool = True) -> None:
+        """Note where an actor runs and, unless it first needs the weights, that it has joined."""
+        node.pid = process.pid
+        node.host = process.host
+        if joins:
+            self.journal.write(
+                f"{ACTORS[node.kind]}/join", node=node.name, pid=node.pid, host=node.host
+            )
+
+    def lost(self, node: ActorHandle, why: object, *, counts: bool = True, **facts: Any) -> None:
+        """Kill an actor, journal its loss and, unless its group decides that, count its restart."""
+        self.executor.kill(node)
+        facts["learner" if node.kind == "learner" else "node"] = node.name
+        self.journal.write(f"{ACTORS[node.kind]}/lost", why=str(why), **facts)
+        if counts:
+            self.restarts.note(node.name, str(why))
 
 
 def on_actor_lost(lose: Fail) -> Fail:

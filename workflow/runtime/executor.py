@@ -14,12 +14,12 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import InitVar, dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
+from workflow.arrays.stored import LocalSource, Source
 from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
-from workflow.recipes import invoke
-from workflow.stored import LocalSource, Source
+from workflow.process.recipes import invoke
 from workflow.utils.backoff import Backoff
 from workflow.utils.device_errors import is_device_error
 
@@ -60,9 +60,13 @@ class ActorFuture:
 
     node: ActorHandle
     method: str
-    reference: Any = field(repr=False)
+    reference: Any = field(default=None, repr=False)
     payloads: tuple[Any, ...] = field(repr=False)
     made_at: float = field(default_factory=lambda: time.monotonic())  # [s]
+    receipt: InitVar[Any] = None  # the released name of `reference`
+
+    def __post_init__(self, receipt: Any) -> None:
+        self.reference = receipt if self.reference is None else self.reference
 
 
 @dataclass(frozen=True)
@@ -232,7 +236,7 @@ class Executor(Protocol):
             node: The actor.
             method: Name of the method.
             *arguments: Values, object references or RefLists. References are resolved first,
-                and then `workflow.recipes.Deferred` values.
+                and then `workflow.process.recipes.Deferred` values.
             payloads: Number of values that the method returns after the first.
             wait_s: Repeat the call for up to this many seconds while it returns None.
         """

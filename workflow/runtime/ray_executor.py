@@ -28,6 +28,7 @@ import ray.exceptions
 from ray.experimental import get_local_object_locations
 from ray.util.metrics import Counter
 
+from workflow.arrays.stored import Source
 from workflow.config.member_hosting import actors_compute
 from workflow.diagnosis import activity
 from workflow.errors import (
@@ -39,8 +40,7 @@ from workflow.errors import (
     PayloadLost,
     StartRefused,
 )
-from workflow.garbage import PausingCollection, resume_collection
-from workflow.recipes import invoke
+from workflow.process.recipes import invoke
 from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
     TOO_SMALL,
@@ -75,11 +75,11 @@ from workflow.runtime.ray_private.scheduling import on_node
 from workflow.runtime.ray_source import RaySource
 from workflow.runtime.ray_variables import START_S
 from workflow.runtime.relays import FEWEST, Invocation, Outcomes, RelayedCall, Relays
-from workflow.stored import Source
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
 from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_freed_memory
 from workflow.utils import gpus as gpu_variables
+from workflow.utils.garbage import PausingCollection, resume_collection
 from workflow.utils.limits import check_limits
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
 from workflow.utils.warning_spool import send_warnings

@@ -16,7 +16,7 @@ from workflow.types import Array
 
 @dataclass(eq=False)
 class RaySource:
-    """A `workflow.stored.Source`. Ray counts its copies in all processes and objects.
+    """A `workflow.arrays.stored.Source`. Ray counts its copies in all processes and objects.
 
     Attributes:
         reference: The object, which the driver owns. A move replaces it with a copy, and so frees

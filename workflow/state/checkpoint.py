@@ -36,10 +36,10 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
+from workflow.arrays.stored import Source, is_stored
 from workflow.errors import CheckpointError
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
-from workflow.stored import Source, is_stored
 from workflow.types import Array
 from workflow.utils.files import save_arrays
 

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from workflow import stored
+from workflow.arrays import stored
+from workflow.arrays.stored import Piece, StoredArray
 from workflow.errors import CheckpointError, PayloadLost
-from workflow.stored import Piece, StoredArray
 from workflow.types import Array
 
 FOLDER, INDEX = "frames", "frames.json"
@@ -97,7 +97,7 @@ def is_intact(checkpoint: Path, location: Location) -> bool:
 
 @dataclass(frozen=True)
 class FileSource:
-    """A `workflow.stored.Source` in a checkpoint. It is verified whenever it is read."""
+    """A `workflow.arrays.stored.Source` in a checkpoint. It is verified whenever it is read."""
 
     checkpoint: Path
     id: str
@@ -143,7 +143,7 @@ class FileSource:
 
 @dataclass(frozen=True)
 class LostSource:
-    """The `workflow.stored.Source` of a piece that was missing or damaged in a checkpoint."""
+    """The `arrays.stored.Source` of a piece that was missing or damaged in a checkpoint."""
 
     spills = False
     shard = None

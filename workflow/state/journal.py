@@ -38,6 +38,11 @@ log = logging.getLogger(__name__)
 
 Event = dict[str, Any]
 
+# What begins the events ".../join" and ".../lost" of each kind of actor.
+ACTORS = {
+    kind: kind for kind in ("learner", "transform", "shard", "reducer", "partner", "evaluator")
+}
+ACTORS["window"] = "transform"
 FOLDER = "journal"  # in the run folder
 RUN = "run.jsonl"  # the driver's file in FOLDER
 HEARTBEAT = "run/heartbeat"

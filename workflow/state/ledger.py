@@ -136,12 +136,6 @@ class Ledger:
         self._trained = BoxSet()
         self._trained_limit = 2 * max(in_use or 0, LEAST_IN_USE)
 
-    def take_changed(self) -> set[Key]:
-        """Return and reset the set of recent boxes changed since the last call."""
-        changed = set(self.entries.changed)
-        self.entries.changed = BoxSet()
-        return changed
-
     def enter(self, key: Key, entry: LedgerEntry) -> None:
         """Restore a box's entry from a checkpoint."""
         self._trained = BoxSet()

@@ -12,7 +12,8 @@ import os
 import socket
 import threading
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -42,6 +43,12 @@ class RunStatus:
     state: Literal["running", "waiting", "ended", "stopped", "failed", "lost"]
     why: str
     over: bool = True  # the state is final; an unresponsive run with a live process may recover
+    kind: str = field(default="", compare=False)  # see `ending_kind`
+
+
+def ending_kind(summary: Mapping[str, Any]) -> str:
+    """Return what ended a run. Older summaries have it only at the start of their reason."""
+    return str(summary.get("kind", str(summary.get("reason")).partition(":")[0]))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +119,8 @@ class LivenessMonitor:
         if summary is not None:
             status = summary.get("status")
             if status in ENDINGS:
-                return RunStatus(state=status, why=str(summary.get("reason") or "no more data"))
+                why = str(summary.get("reason") or "no more data")
+                return RunStatus(state=status, why=why, kind=ending_kind(summary))
             return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
             if now - _modified_at(self._folder) <= self._silence_s:

@@ -14,8 +14,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from workflow import saved_objects
 from workflow.plugins import SHIPPED, with_module_name
+from workflow.utils import saved_objects
 
 log = logging.getLogger(__name__)
 

@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.streams.backpressure import Backpressure, check_backpressure
+from workflow.streams.files.engines import FORMATS
 from workflow.streams.files.foreign import refuse_foreign
-from workflow.streams.files.libraries import LIBRARY_ENGINES
 from workflow.streams.files.series import detect_engine
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.schema import check_encoding
@@ -138,7 +138,7 @@ def describe(
     if engine.lower() in READERS:
         path = resolve_engine_path(path, engine, layout)
         refuse_foreign(path)
-    if engine.lower() in ("zarr", "hdf5", "json", "netcdf", "npy", *LIBRARY_ENGINES):
+    if engine.lower() in FORMATS and not FORMATS[engine.lower()].adios:
         from workflow.streams.readers.probe import describe as describe_in_process
 
         return describe_in_process(path, engine, layout=layout)

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import off_grid
+from workflow.contract import off_grid
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
@@ -51,7 +51,7 @@ class FrameBuilder:
     """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`.
 
     The grid is that of the largest field at first, and stays with the fields that are on it. The
-    others stay beside it; see `workflow.off_grid`.
+    others stay beside it; see `workflow.contract.off_grid`.
     """
 
     def __init__(

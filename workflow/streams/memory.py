@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from workflow.arrays.ranges import Draw, select_ranges
+from workflow.contract.off_grid import is_off_grid
 from workflow.errors import DataError, StreamError
-from workflow.off_grid import is_off_grid
-from workflow.ranges import Draw, select_ranges
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
 from workflow.streams.openpmd.iteration import BASE, Iteration

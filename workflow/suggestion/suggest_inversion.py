@@ -14,7 +14,7 @@ from workflow.config.examples import example_text
 from workflow.config.yaml import load_yaml
 from workflow.contract.comparison import is_same_direction
 from workflow.errors import BillowError, ConfigError
-from workflow.ingest.detectors import Detectors, recorded_detectors
+from workflow.ingest.local.detectors import Detectors, recorded_detectors
 from workflow.suggestion.inventory import Inventory
 
 EXAMPLE = "khi-3d"  # supplies the model and its training settings

@@ -15,11 +15,11 @@ from workflow import plugins
 from workflow.config.loader import Config, load_config, parse
 from workflow.driver.planning.chain_defaults import with_chain_defaults
 from workflow.errors import ConfigError
-from workflow.holdout import holds_out_trajectory
 from workflow.ingest import chain as chains
-from workflow.ingest.offline import Selection, read_iterations
+from workflow.ingest.local.offline import Selection, read_iterations
+from workflow.ingest.local.pipeline import DropReport, Pipeline
 from workflow.ingest.partition import HeldOutSelector
-from workflow.ingest.pipeline import DropReport, Pipeline
+from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
 from workflow.suggestion.inventory import Inventory
 from workflow.types import Box, Dropped, Frame

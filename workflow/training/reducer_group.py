@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.arrays.digests import digest_of
 from workflow.averaging.traits import Division
 from workflow.config.schema import ReducerConfig
-from workflow.digests import digest_of
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import (
@@ -85,15 +85,13 @@ class ReducerGroup:
         """Replace a failed reducer. Other actors are ignored."""
         if node in self.nodes:
             self._remove(node)
-            self._driver.journal.write(
-                "reducer/lost", node=node.name, why=str(error), step=self.step
-            )
-            self._driver.restarts.note(node.name, str(error))
+            self._driver.lost(node, error, step=self.step)
             self._spawn(node.name)
 
     def exclude(self, node: ActorHandle, why: str) -> None:
         """Remove a reducer for the rest of the run."""
         self._remove(node)
+        self._driver.executor.kill(node)
         self._driver.journal.write("reducer/excluded", node=node.name, why=why, step=self.step)
 
     def move(self, node: ActorHandle, why: str) -> None:
@@ -195,10 +193,8 @@ class ReducerGroup:
         )
 
     def _started(self, node: ActorHandle, about: ProcessInfo) -> None:
-        node.pid = about.pid
-        node.host = about.host
+        self._driver.started(node, about)
         self.addresses[node] = about.address
-        self._driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
         self._responded(node)
 
     def _responded(self, node: ActorHandle) -> None:
@@ -209,4 +205,3 @@ class ReducerGroup:
         self.nodes.remove(node)
         self._responsive.discard(node)
         self.addresses.pop(node, None)
-        self._driver.executor.kill(node)

@@ -139,8 +139,7 @@ class EvaluatorGroup(LearnerGroup):
             if isinstance(error, PayloadLost):
                 self.recover()
             self._dispatcher.forget(member.behind)
-            self._executor.kill(node)
-            self._journal.write("evaluator/lost", why=str(error), step=self.steps)
+            self._driver.lost(node, error, counts=False, step=self.steps)
             self._restart(EVALUATOR, str(error))
 
     def _rejoin(self, member: LearnerMember) -> None:

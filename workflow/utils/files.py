@@ -7,11 +7,12 @@ import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
+from numpy.typing import NDArray
 from safetensors.numpy import save_file
 
 from workflow.errors import ConfigError
-from workflow.types import Array
 
 
 def check_new_path(path: Path, option: str = "--out") -> Path:
@@ -32,7 +33,7 @@ def dated_path(folder: Path, name: str) -> Path:
 
 
 def save_arrays(
-    arrays: Mapping[str, Array], file: Path, metadata: Mapping[str, str] | None = None
+    arrays: Mapping[str, NDArray[Any]], file: Path, metadata: Mapping[str, str] | None = None
 ) -> None:
     """Write a safetensors file with permissions that follow the umask.
 

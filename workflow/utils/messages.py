@@ -10,10 +10,9 @@ from multiprocessing.connection import Connection, answer_challenge, deliver_cha
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from workflow.types import Array
-
-Arrays = Mapping[str, Array]
+Arrays = Mapping[str, NDArray[Any]]
 
 CONNECT_S = 60.0
 NUMERIC = "biufc"  # kinds of arrays that are plain bytes
@@ -60,7 +59,7 @@ class Channel:
             message[group] = {name: self._array(dtype, shape) for name, dtype, shape in arrays}
         return dict(message)
 
-    def _array(self, dtype: str, shape: list[int]) -> Array:
+    def _array(self, dtype: str, shape: list[int]) -> NDArray[Any]:
         if np.dtype(dtype).kind not in NUMERIC:
             raise OSError(f"the peer sent an array of type {dtype}")
         array = np.empty(shape, dtype)
@@ -75,5 +74,5 @@ class Channel:
         self._connection.close()
 
 
-def _bytes_of(array: Array) -> memoryview:
+def _bytes_of(array: NDArray[Any]) -> memoryview:
     return array.reshape(-1).view(np.uint8).data

@@ -16,3 +16,8 @@ def with_prefixes(groups: Mapping[Group, Mapping[str, Value]]) -> dict[str, Valu
         for group, arrays in groups.items()
         for name, array in arrays.items()
     }
+
+
+def under(prefix: str, arrays: Mapping[str, Value]) -> dict[str, Value]:
+    """Return the arrays whose keys start with `prefix`, without it."""
+    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}

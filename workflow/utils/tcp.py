@@ -26,11 +26,12 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamTimeout
-from workflow.types import Array
 
 HEADER = struct.Struct("<BxxxxxxxQ")  # kind, bytes that follow
 TEXT = 1 << 16  # maximum size of a text message in bytes
@@ -117,7 +118,9 @@ class Connection:
         """Return whether data or end-of-file arrives within `seconds`."""
         return self._ready(select.POLLIN, seconds)
 
-    def send(self, kind: MessageKind, *parts: bytes | Array, idle: Idle = wait_forever) -> None:
+    def send(
+        self, kind: MessageKind, *parts: bytes | NDArray[Any], idle: Idle = wait_forever
+    ) -> None:
         """Send one message: all bytes, then all arrays, which must be contiguous."""
         length = sum(len(p) if isinstance(p, bytes) else p.nbytes for p in parts)
         words = [p for p in parts if isinstance(p, bytes)]
@@ -145,7 +148,7 @@ class Connection:
         self._fill(memoryview(head), idle)
         return self._parsed(head, *kinds)
 
-    def fill(self, array: Array, idle: Idle = wait_forever) -> None:
+    def fill(self, array: NDArray[Any], idle: Idle = wait_forever) -> None:
         """Receive the next bytes of a message into a contiguous array."""
         self._fill(_octets(array), idle)
 
@@ -205,7 +208,7 @@ class Connection:
             )
 
 
-def _octets(array: Array) -> memoryview:
+def _octets(array: NDArray[Any]) -> memoryview:
     assert array.flags.c_contiguous, "the array must be contiguous, or reshape would copy it"
     return memoryview(array.reshape(-1).view(np.uint8))  # type: ignore[arg-type]  # Python 3.11
 

@@ -9,7 +9,8 @@ import traceback
 from pathlib import Path
 
 from workflow.errors import BillowError, context_of
-from workflow.plugins import SHIPPED, shorten
+
+SHIPPED = ("learners", "transforms", "producers", "workflow")  # packages with built-in plug-ins
 
 FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+, in .+\n    \S.*', re.MULTILINE)
 LINES = 3
@@ -52,3 +53,8 @@ def user_lines(error: BaseException) -> list[str]:
         text += "".join(traceback.format_exception(error.__cause__, chain=False))
     own = [frame[0] for frame in FRAME.finditer(text) if is_users_file(frame["file"])]
     return [entry for entry in own[-LINES:] if entry not in str(error)]
+
+
+def shorten(text: str, limit: int = 240) -> str:
+    """Cut the middle out of a text that is too long for an error message."""
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"

@@ -68,7 +68,7 @@ class WarningHandler(logging.Handler, ABC):
         self._show = warnings.showwarning
 
     @abstractmethod
-    def keep(self, text: str) -> bool:
+    def keep(self, text: str, kind: str = "") -> bool:
         """Handle a warning, and return whether another process will show it."""
 
     def install(self) -> None:
@@ -90,7 +90,8 @@ class WarningHandler(logging.Handler, ABC):
             return
         if record.exc_info and (error := record.exc_info[1]):
             text += f": {type(error).__name__}: {error}"
-        shown = not hasattr(record, "unlisted") and self.keep(text[:MAX_CHARACTERS])
+        kind = str(getattr(record, "kind", ""))  # "lost NAME", if the journal has that fault too
+        shown = not hasattr(record, "unlisted") and self.keep(text[:MAX_CHARACTERS], kind)
         if not shown and logging.lastResort and self._replaces_last_resort(record):
             logging.lastResort.handle(record)
 
@@ -122,7 +123,7 @@ class _Sender(WarningHandler):
         self._spool = spool
         self._process = process
 
-    def keep(self, text: str) -> bool:
+    def keep(self, text: str, kind: str = "") -> bool:
         if not self._limiter.admits(text):
             return True
         unfinished = self._spool / f"{time.time_ns()}-{os.urandom(6).hex()}"

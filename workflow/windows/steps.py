@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from workflow import stored
+from workflow.arrays import stored
 from workflow.types import Array
 
 INPUT = "input"

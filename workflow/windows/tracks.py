@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow.arrays import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array, FieldSummary, Frame

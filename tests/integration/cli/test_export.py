@@ -14,8 +14,8 @@ from safetensors.numpy import load_file, save_file
 from learners.state.snapshots import copy_weights
 from learners.surrogate import load
 from tests.support.runs import SMALL, run_in
+from workflow.arrays.digests import digest_of
 from workflow.cli.app import main
-from workflow.digests import digest_of
 from workflow.errors import CheckpointError, DataError
 
 ROOT = Path(__file__).parents[3]

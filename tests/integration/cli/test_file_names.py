@@ -16,7 +16,7 @@ from workflow.driver.checks import dry_run
 from workflow.driver.launch import load_plan
 from workflow.evaluation.evaluate import find_trained_run, make_samples
 from workflow.inference.source import Source
-from workflow.ingest.offline import find_recordings
+from workflow.ingest.local.offline import find_recordings
 from workflow.utils.progress import Progress
 
 STEPS = 6

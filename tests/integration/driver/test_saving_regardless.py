@@ -13,7 +13,7 @@ import pytest
 
 import billow
 from learners.learner import TorchLearner
-from workflow.digests import digest_of_weights
+from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import storage
 from workflow.errors import RunFailed
 from workflow.process import signals

@@ -46,7 +46,7 @@ def test_a_run_that_stops_with_a_backlog_resumes_to_the_same_weights(tmp_path, m
     billow.run(config(), "limits.max_steps=50", out=tmp_path / "a", inline=True)
     assert most_ahead(tmp_path / "a") > 4
     resumed = billow.resume(tmp_path / "a", "limits.max_steps=null", inline=True).summary
-    monkeypatch.setattr("workflow.ingest.members.MAX_BACKLOG", 1)
+    monkeypatch.setattr("workflow.ingest.scheduling.members.MAX_BACKLOG", 1)
     plain = billow.run(config(), out=tmp_path / "b", inline=True).summary
     assert resumed["ledger_closed"]
     for key in ("samples", "training_steps", "weights_digest"):

@@ -17,7 +17,7 @@ from workflow.ensemble import feeds
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import LayoutOpener, open_layout
 from workflow.ensemble.producer_feed import ProducerFeed
-from workflow.ingest import member_actor
+from workflow.ingest.actors import member_actor
 from workflow.ingest.messages import MemberRequest
 from workflow.ingest.tiles import tiled
 from workflow.streams.global_state import GlobalState
@@ -104,7 +104,7 @@ def test_bursts_and_blocks_resume_to_the_weights_of_single_trips(tmp_path, monke
     assert max(resumed.tables["reduce/block"]["value"]) == 8
 
     monkeypatch.setattr(member_actor, "BURST", 1)
-    monkeypatch.setattr("workflow.ingest.members.BURST", 1)
+    monkeypatch.setattr("workflow.ingest.scheduling.members.BURST", 1)
     use_single_steps(monkeypatch)
     singly = billow.run(settings, count, out=tmp_path / "b", inline=True)
     assert same_result(resumed.summary, singly.summary)

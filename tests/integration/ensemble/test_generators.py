@@ -21,13 +21,13 @@ from workflow.driver.run import Run
 from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.history import journal_path
 from workflow.errors import NodeLost
-from workflow.garbage import collection_paused
-from workflow.ingest.member_actor import BURST, MemberActor
+from workflow.ingest.actors.member_actor import BURST, MemberActor
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Hosting
+from workflow.utils.garbage import collection_paused
 from workflow.utils.processes import python_environment
 
 SIX = {"parameters": {"a": [0, 1, 2, 3, 4, 5]}, "concurrency": 2}
@@ -194,7 +194,7 @@ def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
 
     monkeypatch.setattr(MemberActor, "exchange", dying)
     # An output that is slow to come would change which call carries which outputs.
-    monkeypatch.setattr("workflow.ingest.member_actor.QUICK_S", math.inf)
+    monkeypatch.setattr("workflow.ingest.actors.member_actor.QUICK_S", math.inf)
     if burst == 1:
         use_single_steps(monkeypatch)
     for module in ("member_actor", "members"):

@@ -14,9 +14,9 @@ from tests.integration.gpu.cases import Group, batch, supervised
 from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
 from transforms.channel_normaliser import ChannelNormaliser
-from workflow import stored
+from workflow.arrays import stored
 from workflow.driver.planning.adapters import learner_options
-from workflow.recipes import BatchRecipe, RawSamples
+from workflow.process.recipes import BatchRecipe, RawSamples
 
 
 class Spy(nn.Conv2d):

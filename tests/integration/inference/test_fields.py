@@ -28,7 +28,7 @@ from tests.integration.inference.cases import (
     write,
 )
 from transforms.fields import Channels
-from workflow import stored
+from workflow.arrays import stored
 from workflow.cli.app import main
 from workflow.inference.pool import ActorPool
 from workflow.inference.run import Summary

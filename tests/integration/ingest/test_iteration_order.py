@@ -12,8 +12,8 @@ from producers.recording import Recording
 from tests.support import foreign_series
 from tests.support.foreign_series import BOXES, config_for, write_series
 from workflow.driver.launch import load_plan
-from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.offline import read_frames
+from workflow.ingest.local.offline import read_frames
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 
 SHUFFLED = [10, 20, 40, 30, 50, 90, 60, 70, 80]
 ORDERS = pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from tests.support.large_frames import (
     write_config,
 )
 from tests.support.runs import run_in
-from workflow import stored
+from workflow.arrays import stored
 from workflow.cli import main
 from workflow.errors import CheckpointError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor

@@ -17,10 +17,10 @@ from transforms.subsample import Subsample, draw, draw_by_weight
 from workflow import streams
 from workflow.errors import DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.actors.transform_actor import TransformActor
+from workflow.ingest.local.offline import read_frames
 from workflow.ingest.messages import TransformRequest
-from workflow.ingest.offline import read_frames
 from workflow.ingest.tiles import tiled
-from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.layout import build_layout
 

@@ -7,7 +7,7 @@ import pytest
 import billow
 from tests.support.foreign_series import config_for
 from workflow.ingest.messages import IterationInfo
-from workflow.ingest.reconcile import ArrivalOrder
+from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger
 
 PARTICLES = 200

@@ -19,7 +19,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import plan
 from workflow.driver.source import sources
 from workflow.ingest import chain as chains
-from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal

@@ -10,7 +10,7 @@ import billow
 from tests.integration.ingest.test_large_frames import CASES, outcome
 from tests.support.large_frames import TALL, write_config
 from tests.support.runs import run_in
-from workflow.ingest.ordered import OrderedStages
+from workflow.ingest.scheduling.ordered import OrderedStages
 
 pytestmark = pytest.mark.slow
 

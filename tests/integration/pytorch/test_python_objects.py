@@ -15,8 +15,9 @@ from torch import nn
 import billow
 from tests.integration.pytorch import kit
 from tests.support.terminal import on_a_terminal
-from workflow import plugins, saved_objects
+from workflow import plugins
 from workflow.cli.app import main
+from workflow.utils import saved_objects
 
 FROZEN = "learners.optimizer.lr=1e-30"
 MINE = """

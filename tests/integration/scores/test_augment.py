@@ -10,7 +10,7 @@ from tests.integration.contract.kit import NEXT, command, config, run, waves, wr
 from tests.integration.scores.kit import evaluated
 from transforms.augmentation import Augmenter
 from transforms.fields import Patch
-from workflow import stored
+from workflow.arrays import stored
 from workflow.cli.app import main
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 

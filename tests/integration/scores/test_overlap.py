@@ -7,8 +7,8 @@ from torch import nn
 import billow
 from tests.integration.contract.kit import config, run, save, waves, write
 from tests.integration.scores.kit import evaluated, pair_config, pairs
-from workflow import fingerprints
-from workflow.fingerprints import TrainedFrames, fingerprint
+from workflow.scoring import fingerprints
+from workflow.scoring.fingerprints import TrainedFrames, fingerprint
 
 WARNING = "samples are identical to training data"
 

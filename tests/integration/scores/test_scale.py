@@ -25,7 +25,7 @@ from tests.integration.scores.kit import (
     stacked,
     vrmse,
 )
-from workflow.cli.final_block import print_summary
+from workflow.cli.display.final_block import print_summary
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.monitor.overview_reader import read_overview
 

@@ -23,7 +23,7 @@ from tests.support import stream_kit as kit
 from tests.support.command_line import started, wait_until
 from workflow import streams
 from workflow.errors import ConfigError, StreamTimeout
-from workflow.ingest import coordinator
+from workflow.ingest.scheduling import coordinator
 from workflow.streams.readers import proxy as proxy_reader
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.routes import PORT, writer_port

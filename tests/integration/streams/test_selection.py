@@ -14,8 +14,8 @@ from transforms.select import Boxes
 from transforms.subsample import Subsample
 from workflow import streams
 from workflow.errors import StreamBroken
+from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import TransformRequest
-from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.sst.tuning import _sockets
 from workflow.types import StreamState
 

@@ -13,7 +13,7 @@ from learners.learner import TorchLearner
 from learners.peers import worker
 from tests.support.blocks import use_long_blocks
 from tests.support.runs import use_single_steps
-from workflow.digests import digest_of_weights
+from workflow.arrays.digests import digest_of_weights
 from workflow.errors import RunFailed
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal

@@ -13,7 +13,7 @@ from workflow.driver.planning.plan import plan
 from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.sources import secondary_reader
 from workflow.errors import ConfigError
-from workflow.ingest.secondary_actor import match_boxes
+from workflow.ingest.actors.secondary_actor import match_boxes
 from workflow.streams.files.series import list_series_files
 from workflow.types import Box
 

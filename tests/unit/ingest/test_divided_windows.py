@@ -13,16 +13,17 @@ import pytest
 
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, NextStep, Parameters, Patch
-from workflow import stored
+from workflow.arrays import stored
 from workflow.errors import ConfigError, PayloadLost
 from workflow.ingest import chain as chains
-from workflow.ingest import ordered, packing
+from workflow.ingest.actors import packing
 from workflow.ingest.chain.field_check import FieldCheck
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.messages import SampleResult
 from workflow.ingest.partition import ShardGroups, shards_of
 from workflow.ingest.sample_table import moments_by_box
-from workflow.ingest.window_jobs import OrderedResult, PreparedFrames
+from workflow.ingest.scheduling import ordered
+from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
 from workflow.runtime.dispatcher import Dispatcher
 from workflow.runtime.executor import InlineExecutor
 from workflow.types import Box, Dropped, Frame, Member

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from workflow import stored
-from workflow.ingest import packing
+from workflow.arrays import stored
+from workflow.ingest.actors import packing
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.messages import SampleResult
 from workflow.runtime.executor import InlineExecutor

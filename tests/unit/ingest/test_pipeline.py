@@ -10,9 +10,9 @@ from transforms.history import History
 from transforms.spectrum import LogSpectrum
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
-from workflow.holdout import holds_out_trajectory
 from workflow.ingest.intervals import OutputIntervals
-from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.scoring.holdout import holds_out_trajectory
 from workflow.types import Box, Frame, Member, Unit
 
 RIGHT, LEFT, UP = (1.0, 0.0, 0.0), (-1.0, 0.0, 0.0), (0.0, 1.0, 0.0)

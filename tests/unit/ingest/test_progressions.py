@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from workflow.ingest.messages import IterationInfo
-from workflow.ingest.reconcile import ArrivalOrder
+from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger
 from workflow.utils.progressions import Progressions
 

@@ -2,7 +2,7 @@
 
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
-from workflow.ingest.secondary_actor import SecondaryStreamActor
+from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, StreamState
 

@@ -137,8 +137,18 @@ def mean_of(gradients, step, *, quorum=1, checked=False, prepare=lambda transpor
         prepare(transport)
         report, mean = StepReport(), CollectiveMean(transport, GradientShape(size, size, 0))
         mean.checker.checks = Checks(gradients=checked)
+        mean.prepare(
+            Block(
+                number=0,
+                steps={step: inputs},
+                aggregators=(),
+                replicas=1,
+                timeout_s=0,
+                quorum=quorum,
+            )
+        )
         try:
-            return complete(mean.run(step, inputs, compute, report, quorum=quorum)), report
+            return complete(mean.step(step, compute, report)), report
         except ExchangeFailed as error:
             return error, report
 

@@ -24,7 +24,7 @@ from learners.inversion import SpectrumInversion
 from learners.state.snapshots import copy_weights
 from workflow.errors import ConfigError
 from workflow.monitor.vortex_map import vortex_map
-from workflow.scores import vortex_score
+from workflow.scoring.scores import vortex_score
 from workflow.types import Box, Member, Sample, SpectrumAxis
 
 ROWS = 8

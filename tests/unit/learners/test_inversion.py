@@ -20,7 +20,7 @@ from learners.optimizers import Adam
 from workflow import plugins
 from workflow.config.loader import read_config
 from workflow.errors import ConfigError
-from workflow.scores import counter_fraction
+from workflow.scoring.scores import counter_fraction
 from workflow.types import Batch, Key
 
 CONFIGS = Path(__file__).parents[3] / "configs"

@@ -12,7 +12,7 @@ from learners.attacks import NotANumber, OldWeights, SignFlip, WrongPairs
 from learners.autoencoder import PointCloudVAE
 from learners.learner import TorchLearner
 from learners.optimizers import SGD, Adam, clip_by_norm
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Learner as LearnerSeam
 from workflow.types import Batch, Key, Update

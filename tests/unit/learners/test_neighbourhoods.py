@@ -9,12 +9,12 @@ from learners.networks import loss_terms, model_tensors
 from learners.supervised import Supervised
 from transforms import neighbourhoods
 from transforms.graph import Graph, GraphNormaliser
-from workflow import stored
-from workflow.context_arrays import SEEDS
+from workflow.abilities.context_arrays import SEEDS
+from workflow.abilities.ragged import join, split
+from workflow.arrays import stored
 from workflow.errors import DataError
 from workflow.plugins import Call
-from workflow.ragged import join, split
-from workflow.recipes import RawSamples
+from workflow.process.recipes import RawSamples
 from workflow.types import Sample
 
 NODES = 400

@@ -14,8 +14,9 @@ from learners.optimizers import Adam
 from learners.torch_optim import Scheduled, from_config
 from tests.support.plain_torch import HERE, HiddenSchedule, Net
 from tests.unit.learners.test_learner import update
-from workflow import plugins, ragged
-from workflow.digests import digest_of, digest_of_weights
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Batch
 

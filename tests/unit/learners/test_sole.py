@@ -7,7 +7,7 @@ import torch
 
 from learners.peers.sole import SoleGradient
 from learners.state.layout import UNUSED
-from workflow.averaging.blocks import Contribution, GradientShape, StepReport
+from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
 
 
 def step(values):
@@ -18,8 +18,12 @@ def step(values):
         out.copy_(torch.tensor(values))
         report.losses[gradient.name] = ({"total": 7.0}, 0.0)
 
+    inputs = [Contribution("a", 0, (0,))]
+    sole.prepare(
+        Block(number=0, steps={0: inputs}, aggregators=(), replicas=1, timeout_s=0, quorum=1)
+    )
     with pytest.raises(StopIteration) as end:
-        next(sole.run(0, [Contribution("a", 0, (0,))], compute, report, quorum=1))
+        next(sole.step(0, compute, report))
     return end.value.value, report, sole.all_used
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from learners.peers.striping import CHUNK_BYTES, Link, Receiver, Sender
+from learners.peers.links.striping import CHUNK_BYTES, Link, Receiver, Sender
 from learners.peers.transport import ExchangeFailed
 
 DATA = memoryview(bytes(CHUNK_BYTES))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from workflow.cli import console
-from workflow.cli.final_block import print_summary
+from workflow.cli.display.final_block import print_summary
 from workflow.monitor import overview_reader, run_data
 from workflow.monitor.curve import POINTS, BoundedCurve
 from workflow.monitor.overview import RunOverview

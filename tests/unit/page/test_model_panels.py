@@ -82,15 +82,18 @@ def test_a_preview_has_a_bounded_size(shape):
 @pytest.mark.parametrize(
     ("value", "verdict"),
     [
-        (0.1, "beats mean (0.5), nearest (0.2)"),
-        (0.2, "LOSES to nearest (0.2) but beats mean (0.5)"),
-        (math.nan, "LOSES to mean (0.5), nearest (0.2)"),
+        (0.1, ""),
+        (0.2, ""),
+        (math.nan, ". The model LOSES to: mean, nearest"),
     ],
 )
 def test_the_model_is_compared_with_baselines(page, value, verdict):
     baselines = {"mean": 0.5, "nearest": 0.2}
     feed(page, "validation/baselines", metric="W1", value=value, baselines=baselines, floor=0.01)
-    assert words(page, "baselines") == f"W1: the model ({value}) {verdict}; the floor is 0.01"
+    assert (
+        words(page, "baselines")
+        == f"W1: model {value}, mean 0.5, nearest 0.2, sampling floor 0.01{verdict}"
+    )
     curves = drawn(page, "learning/baselines W1")["curves"]
     np.testing.assert_equal([curve["latest"] for curve in curves], [value, 0.5, 0.2, 0.01])
 

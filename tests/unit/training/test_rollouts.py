@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from workflow.cell_weights import CellWeights
+from workflow.scoring.cell_weights import CellWeights
 from workflow.training.validation.rollouts import make_rollout
 from workflow.training.validation.scoring import Normalisation
 from workflow.types import Box, Sample

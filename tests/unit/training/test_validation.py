@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from workflow.abilities.model_abilities import Draws, Predicts, supports
 from workflow.config.schema import ValidationConfig
-from workflow.model_abilities import Draws, Predicts, supports
-from workflow.recipes import Deferred, invoke
+from workflow.process.recipes import Deferred, invoke
 from workflow.runtime.executor import InlineExecutor
 from workflow.training.validation.validator import Validator
 from workflow.types import Box, Sample

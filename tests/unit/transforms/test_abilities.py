@@ -6,9 +6,9 @@ from typing import Protocol
 import pytest
 
 from transforms.subsample import Subsample
-from workflow import transform_abilities as abilities
+from workflow.abilities import transform_abilities as abilities
 from workflow.ingest import chain as chains
-from workflow.ingest.trained_chain import UnlessRandom
+from workflow.ingest.local.trained_chain import UnlessRandom
 
 PROTOCOLS = [
     value

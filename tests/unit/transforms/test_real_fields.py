@@ -7,10 +7,10 @@ from learners.data.store import SampleStore
 from tests.unit.transforms.test_fields import frame, samples, windows
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, Coarsen, Mask, NextStep, Parameters, Patch
-from workflow import stored
+from workflow.arrays import stored
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.recipes import RawSamples
+from workflow.process.recipes import RawSamples
 from workflow.types import Dropped, Member, Unit
 from workflow.windows.steps import single_step
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any
 
-from workflow.ingest.readers import Connection, ReaderState
+from workflow.ingest.scheduling.readers import Connection, ReaderState
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.membership.learner_member import LearnerMember, Membership
 from workflow.types import StreamState

@@ -11,12 +11,9 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
 
-from workflow.fingerprints import UNKNOWN
-from workflow.ingest import readers
-from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.cursor import MakeReader, StreamCursor
-from workflow.ingest.in_flight import Hosts, InFlight
-from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.actors.cursor import MakeReader, StreamCursor
+from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
+from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import (
     IterationInfo,
     JournalEvent,
@@ -26,14 +23,17 @@ from workflow.ingest.messages import (
     TransformResult,
 )
 from workflow.ingest.moments import Moments
-from workflow.ingest.readers import ReaderState
-from workflow.ingest.sample_table import Row, SampleTable
-from workflow.ingest.secondary_actor import SecondaryStreamActor
-from workflow.ingest.stream_join import SecondaryStream, StreamJoin
-from workflow.ingest.transform_actor import TransformActor
+from workflow.ingest.sample_table import SampleTable
+from workflow.ingest.scheduling import readers
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.in_flight import Hosts, InFlight
+from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.ingest.scheduling.readers import ReaderState
+from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Arrival, Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs
+from workflow.scoring.fingerprints import UNKNOWN
 from workflow.state.journal import Journal
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key
@@ -175,7 +175,7 @@ class Iteration(InFlightIteration):
     moments: Mapping[Key, Moments] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.tables = [_to_table(self.made, self.moments)]
+        self.tables = [_to_table([*self.made], self.moments)]
 
 
 class UnderWay(InFlight):
@@ -315,8 +315,9 @@ def _from_transform(result: TransformResult, cursor: StreamCursor) -> Fields:
     return fields
 
 
-def _to_table(keys: Iterable[Key], moments: Mapping[Key, Moments]) -> SampleTable:
-    return SampleTable.of([Row(key.box, UNKNOWN, moments.get(key)) for key in keys])
+def _to_table(keys: Sequence[Key], moments: Mapping[Key, Moments]) -> SampleTable:
+    measured = [moments[key] for key in keys if moments.get(key) is not None]
+    return SampleTable([key.box for key in keys], [UNKNOWN] * len(keys), measured)
 
 
 def _to_info(fields: Mapping[str, Any]) -> IterationInfo:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -65,7 +66,10 @@ class DeviceAllReduce:
         def copy(one: Contribution, out: Tensor, ready: object, weight: float = 1.0) -> None:
             out.copy_(self._own[one.name] * weight)
 
-        return self._mean.run(self._step, self._inputs, copy, report, quorum=self._quorum)
+        steps = {self._step: self._inputs}
+        block = Block(number=0, steps=steps, aggregators=(), replicas=1, timeout_s=0)
+        self._mean.prepare(replace(block, quorum=self._quorum))
+        return self._mean.step(self._step, copy, report)
 
     def finish(self, report: StepReport) -> Tensor:
         """Like `run`, blocking. Raises ExchangeFailed if the step is skipped."""

@@ -28,8 +28,8 @@ from typing import Any
 
 from safetensors import SafetensorError
 
+from workflow.arrays.digests import digest_of_weights
 from workflow.config.loader import Config
-from workflow.digests import digest_of_weights
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.checkpoints.data_path import DataPath
@@ -43,7 +43,7 @@ from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter
 from workflow.driver.checkpoints.storage import Storage
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
-from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.protocols import SELF_CHECK
 from workflow.runtime.executor import (
     ActorFuture,

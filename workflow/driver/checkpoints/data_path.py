@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from workflow.model_abilities import wants_context
+from workflow.abilities.model_abilities import wants_context
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
 from workflow.state.divergence import has_diverged
@@ -84,7 +84,9 @@ class CheckpointValidation:
         in_step = [learners.members[name].node for name in learners.in_step()]
         if not in_step:
             return self.alone(source, moments)
-        periodic = self._validator.watch(self._executor, learners, step, moments, busy=source)
+        periodic = self._validator.start_if_due(
+            self._executor, learners, step, moments, busy=source
+        )
         others = [node for node in in_step if node is not source]
         return self._request(others or [source], moments, periodic, self._still_valid(moments))
 

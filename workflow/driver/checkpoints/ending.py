@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from workflow.digests import digest_of_weights
+from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights, request_state
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.factory import ActorFactory

@@ -22,7 +22,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins, ragged, stored
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.arrays import stored
 from workflow.compat import canonical_specs
 from workflow.config.aliases import current_path, old_key
 from workflow.driver.checkpoints import curriculum
@@ -34,11 +36,11 @@ from workflow.driver.planning.plan import Plan, with_first_rules
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
-from workflow.ingest.in_flight import InFlight
-from workflow.ingest.reconcile import stream_generation as stream_generation
+from workflow.ingest.scheduling.in_flight import InFlight
+from workflow.ingest.scheduling.reconcile import stream_generation as stream_generation
 from workflow.monitor import snapshot_folder
+from workflow.process.recipes import BatchRecipe, RawSamples
 from workflow.protocols import Normaliser
-from workflow.recipes import BatchRecipe, RawSamples
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import Executor
 from workflow.state import images
@@ -66,7 +68,7 @@ from workflow.state.source_facts import stored_contract
 from workflow.training.protocols import ModelTrainer
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
-from workflow.utils.prefixes import with_prefixes
+from workflow.utils.prefixes import under, with_prefixes
 
 log = logging.getLogger(__name__)
 
@@ -634,9 +636,7 @@ def newest_replay_state(
 
 def arrays_with_prefix(saved: LoadedCheckpoint, name: str) -> dict[str, Array]:
     """Return the checkpoint's arrays under `name/`, with that prefix removed."""
-    prefix = f"{name}/"
-    arrays = saved.rest.arrays
-    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
+    return under(f"{name}/", saved.rest.arrays)
 
 
 def _batches(saved: LoadedCheckpoint) -> set[str]:
@@ -650,9 +650,6 @@ def batch_from_arrays(
     """Rebuild a batch from the output of `workflow.driver.checkpoints.snapshot.batch_to_arrays`."""
     about = decode_json(arrays["of"])
     keys = tuple(Key(*key) for key in about.pop("rows"))
-    data, raw, moments = (
-        {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
-        for prefix in ("data/", "raw/", "moments/")
-    )
+    data, raw, moments = (under(prefix, arrays) for prefix in ("data/", "raw/", "moments/"))
     batch = Batch(**about, sample_keys=keys, arrays=data)
     return BatchRecipe(batch, RawSamples(raw, normaliser, moments)) if raw else batch

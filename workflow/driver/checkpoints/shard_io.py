@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from workflow import stored
+from workflow.arrays import stored
+from workflow.arrays.stored import Source
 from workflow.errors import BillowError, CheckpointError
 from workflow.runtime.executor import ActorFuture, Executor
 from workflow.state.frame_files import FileSource, LostSource
 from workflow.state.frame_writer import ShardTask, assign_shards
-from workflow.stored import Source
 from workflow.types import Array
 
 log = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from typing import Any, Generic, TypeVar
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.errors import BillowError
-from workflow.recipes import BatchRecipe
+from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import encode_json
@@ -187,7 +187,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         step = self._data.training.steps
         replay = self._feed.snapshot_for(step) or self._take_replay(step)
         try:
-            self._data.validator.windows.collect(self._executor, self._feed.held_out)
+            self._data.validator.windows.fetch_new(self._executor, self._feed.held_out)
             data = DataSnapshot(
                 step=step,
                 replay=replay.servers,

@@ -15,9 +15,13 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow import plugins, ragged, streams
-from workflow.context_arrays import without_context
-from workflow.digests import digest_of_weights
+from workflow import plugins, streams
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import without_context
+from workflow.abilities.model_abilities import wants_context
+from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
+from workflow.abilities.transform_abilities import supports
+from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
@@ -25,17 +29,14 @@ from workflow.driver.stages import describe_split
 from workflow.ensemble.design import Design
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.cursor import transferred_bytes
-from workflow.ingest.offline import Selection, read_iterations
-from workflow.ingest.pipeline import Pipeline
+from workflow.ingest.actors.cursor import transferred_bytes
+from workflow.ingest.local.offline import Selection, read_iterations
+from workflow.ingest.local.pipeline import Pipeline
 from workflow.loggers.processes import check_loggers
-from workflow.model_abilities import wants_context
+from workflow.process.recipes import RawSamples
 from workflow.protocols import Producer
-from workflow.recipes import RawSamples
-from workflow.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
 from workflow.streams.generator import is_generator
 from workflow.training.validation import fixed_set
-from workflow.transform_abilities import supports
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 

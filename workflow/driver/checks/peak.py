@@ -13,15 +13,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from workflow import stored
+from workflow.arrays import stored
 from workflow.config.loader import Config
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.factory import stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.ingest.ordered import FEWEST_FRAMES, may_divide
-from workflow.ingest.packing import repeated_arrays, sample_bytes
+from workflow.ingest.actors.packing import repeated_arrays, sample_bytes
+from workflow.ingest.scheduling.ordered import FEWEST_FRAMES, may_divide
 from workflow.runtime import memory
 from workflow.runtime.memory import MIB
 from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import suppress
 
-from workflow import transform_abilities as abilities
+from workflow.abilities import transform_abilities as abilities
 from workflow.config.ensemble import EnsembleConfig, ParameterRange
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.run_length import RunLength

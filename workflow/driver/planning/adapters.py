@@ -8,16 +8,18 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from workflow import plugins, ragged, saved_objects
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.abilities.model_abilities import wants_context
+from workflow.abilities.transform_abilities import AdaptsToRanges, augments, supports
 from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.model_abilities import wants_context
 from workflow.protocols import Transform
-from workflow.transform_abilities import AdaptsToRanges, augments, supports
+from workflow.utils import saved_objects
 from workflow.utils.commands import FROM_PYTHON
 
 TORCH_OPTIM = "learners.torch_optim"

@@ -6,16 +6,9 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from workflow import plugins, ragged
-from workflow.config.aliases import current_path
-from workflow.config.loader import Config
-from workflow.driver.planning.adapters import build_augmentation
-from workflow.driver.planning.source_schema import SourceSchema
-from workflow.errors import ConfigError
-from workflow.ingest import chain as chains
-from workflow.protocols import Normaliser, Transform
-from workflow.stored import LARGE_BYTES
-from workflow.transform_abilities import (
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.abilities.transform_abilities import (
     HasDefaults,
     Sampler,
     SamplesBatches,
@@ -23,6 +16,14 @@ from workflow.transform_abilities import (
     TakesOwnOutput,
     supports,
 )
+from workflow.arrays.stored import LARGE_BYTES
+from workflow.config.aliases import current_path
+from workflow.config.loader import Config
+from workflow.driver.planning.adapters import build_augmentation
+from workflow.driver.planning.source_schema import SourceSchema
+from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
+from workflow.protocols import Normaliser, Transform
 from workflow.windows import TimeWindows
 
 SMALL_PREFETCH = 32  # iterations

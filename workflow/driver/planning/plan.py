@@ -15,7 +15,10 @@ from typing import Any
 
 import numpy as np
 
-from workflow import plugins, ragged
+from workflow import plugins
+from workflow.abilities import ragged
+from workflow.abilities.model_abilities import supports
+from workflow.abilities.transform_abilities import Sampler
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
@@ -55,7 +58,6 @@ from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
-from workflow.model_abilities import supports
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -69,7 +71,6 @@ from workflow.protocols import (
 from workflow.state.plugin_code import describe_code
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
-from workflow.transform_abilities import Sampler
 from workflow.types import Array, Sample
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement

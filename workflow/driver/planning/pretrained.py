@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow import plugins
+from workflow.abilities.model_abilities import ModelAttributes, supports
 from workflow.contract import DataContract, channel_differences, differences
 from workflow.driver.plugin_abilities import KeepsStatistics
 from workflow.errors import ConfigError
 from workflow.ingest.contracts import ContractCheck
-from workflow.model_abilities import ModelAttributes, supports
 from workflow.types import Array
 from workflow.windows.steps import INPUT, MESH, TARGET
 

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from workflow import streams
+from workflow.abilities.source_abilities import ListsOutputs
+from workflow.abilities.transform_abilities import SelectsBoxes, supports
 from workflow.config.loader import Config
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.driver.plugin_abilities import HasBoxIndices
@@ -16,14 +18,12 @@ from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.members import MemberProducer
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import BillowError
-from workflow.holdout import holds_out_trajectory
 from workflow.ingest import chain as chains
 from workflow.protocols import Transform
-from workflow.source_abilities import ListsOutputs
+from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.files.series import detect_engine
 from workflow.streams.generator import is_generator
 from workflow.training.replay.pacing import expected_steps, make_pacing
-from workflow.transform_abilities import SelectsBoxes, supports
 
 
 class RunLength(NamedTuple):

@@ -7,11 +7,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow import streams
+from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs
+from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config
 from workflow.config.source import SecondaryStreamConfig, SourceConfig
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
-from workflow.source_abilities import EstimatesSize, ListsOutputs
+from workflow.streams.files.engines import (
+    NEVER_OPENPMD,
+)
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import (
@@ -22,10 +26,9 @@ from workflow.streams.files.series import (
     series_exists,
 )
 from workflow.streams.generator import is_generator
-from workflow.streams.layouts.formats import NEVER_OPENPMD, is_openpmd
+from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.sst.contact import resolve_stream
-from workflow.transform_abilities import supports
 
 if TYPE_CHECKING:
     from workflow.streams.readers.probe import RecordingInfo

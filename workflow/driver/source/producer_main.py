@@ -21,6 +21,8 @@ from pathlib import Path
 from types import FrameType
 
 from workflow import streams
+from workflow.abilities.source_abilities import HasRanks, close_iterations
+from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config, read_config
 from workflow.ensemble.history import write_published
 from workflow.ensemble.members import single_producer
@@ -29,9 +31,7 @@ from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import WARNINGS
 from workflow.protocols import StreamWriter
 from workflow.runtime.executor import describe_process
-from workflow.source_abilities import HasRanks, close_iterations
 from workflow.state.journal import Journal
-from workflow.transform_abilities import supports
 from workflow.types import Hosting
 from workflow.utils.tracebacks import print_fatal_error
 from workflow.utils.warning_spool import send_warnings

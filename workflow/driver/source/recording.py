@@ -32,6 +32,7 @@ from workflow.types import Frame, StreamState
 from workflow.utils.processes import is_suspended
 
 log = logging.getLogger(__name__)
+ABOUT_LOSS = {"kind": "lost recorder"}  # `extra` of a warning
 
 RESTART_S = 1.0  # restart interval for a recorder that dies before the stream begins
 POLL_S = 0.05  # polling interval for a recorder's progress
@@ -146,7 +147,7 @@ class SubprocessRecorders:
         if epoch not in self._lost:
             self._lost[epoch] = why
             self._journal.write("recorder/lost", epoch=epoch, partner=self._secondary, why=why)
-            log.warning("The recorder failed; the run continues: %s", why)
+            log.warning("The recorder failed; the run continues: %s", why, extra=ABOUT_LOSS)
 
     def finish(self, seen: int | None) -> None:
         for epoch, process in self._processes.items():
@@ -206,7 +207,7 @@ class InlineRecorders:
                 stats = self._writer.stats()
                 self._journal.write("recorder/iteration", step=arrival.iteration, **stats)
         except BillowError as e:
-            log.warning("The recorder failed; the run continues: %s", e)
+            log.warning("The recorder failed; the run continues: %s", e, extra=ABOUT_LOSS)
             self._close(LOST, str(e))
 
     def finish(self, seen: int | None) -> None:

@@ -14,8 +14,8 @@ from pathlib import Path
 from workflow.config.loader import Config
 from workflow.driver.source.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
-from workflow.ingest import readers
-from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.scheduling import readers
+from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
 from workflow.streams.files.series import resolve_source
 from workflow.streams.sst.contact import Contact
@@ -293,7 +293,7 @@ class SourceSupervisor:
         self._lost_at = time.monotonic()
         self._loss_reason = "" if why == self._stall_reason else why
         self._journal.write("producer/lost", why=why, epoch=self.source.epoch)
-        log.warning("the producer was lost: %s", why)
+        log.warning("the producer was lost: %s", why, extra={"kind": "lost producer"})
 
     def lost_for_good(self) -> str:
         """Return why the producer is permanently lost. Called after training on all its data."""

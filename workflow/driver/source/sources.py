@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Protocol
 
 from workflow import streams
+from workflow.abilities.source_abilities import discard_iterations
 from workflow.config.source import SourceConfig
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.producer_main import write_missed
 from workflow.ensemble.multiplexer import Multiplexer
 from workflow.errors import ConfigError
-from workflow.ingest.cursor import MakeReader, open_stream
-from workflow.ingest.member_stream import MemberStream
+from workflow.ingest.actors.cursor import MakeReader, open_stream
+from workflow.ingest.scheduling.member_stream import MemberStream
 from workflow.protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
-from workflow.source_abilities import discard_iterations
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.readers.endpoint import StreamEndpoint
@@ -449,7 +449,7 @@ class EnsembleSource(SubprocessSource):
 
 
 class MemberSource(_BaseSource):
-    """An ensemble whose members the transform actors read; see `workflow.ingest.members`."""
+    """An ensemble whose members the transform actors read; see `ingest.scheduling.members`."""
 
     def __init__(self, plan: Plan, first: int, folder: Path, *, inline: bool) -> None:
         super().__init__(plan, first)

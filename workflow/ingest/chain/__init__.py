@@ -1,7 +1,7 @@
 """Describe, validate and apply a chain of transforms.
 
 A chain is a sequence of `workflow.protocols.Transform` stages in config order. Their optional
-members are the protocols of `workflow.transform_abilities`.
+members are the protocols of `workflow.abilities.transform_abilities`.
 
     description   the records that a chain reads, the arrays that it makes, and its time window
     checks        errors in a chain, found before any frame is read
@@ -9,6 +9,7 @@ members are the protocols of `workflow.transform_abilities`.
     apply         from a frame to a sample
 """
 
+from workflow.abilities.transform_abilities import Shape
 from workflow.ingest.chain.apply import (
     add_to_window,
     complete,
@@ -41,7 +42,6 @@ from workflow.ingest.chain.description import (
 from workflow.ingest.chain.field_check import FieldCheck, with_field_check
 from workflow.ingest.chain.members import MemberChains
 from workflow.ingest.chain.sampling import draw_ranges, except_unequal, frame_rng
-from workflow.transform_abilities import Shape
 
 __all__ = [
     "FieldCheck",

@@ -1,7 +1,7 @@
 """Apply a chain to a frame.
 
 `run` applies the whole chain. A training run splits it at the time window, which needs all frames
-in stream order (see `workflow.ingest.ordered`):
+in stream order (see `workflow.ingest.scheduling.ordered`):
 
     the chain has                  transform actor   driver or window actor
     no time window                 prepare
@@ -22,9 +22,17 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import DTypeLike
 
-from workflow import fingerprints, ragged, stored
-from workflow import transform_abilities as abilities
-from workflow.context_arrays import TIME_STEP, context_of, without_context
+from workflow.abilities import ragged
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.context_arrays import TIME_STEP, context_of, without_context
+from workflow.abilities.transform_abilities import (
+    InspectsFrames,
+    NormalisesByChannel,
+    ReadsOnlyNeeds,
+    StacksFrames,
+    supports,
+)
+from workflow.arrays import stored
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import (
     after_window,
@@ -40,15 +48,9 @@ from workflow.ingest.chain.description import (
 )
 from workflow.ingest.chain.field_check import FieldCheck
 from workflow.ingest.chain.sampling import frame_rng
+from workflow.process.recipes import by_channel
 from workflow.protocols import Normaliser, Transform
-from workflow.recipes import by_channel
-from workflow.transform_abilities import (
-    InspectsFrames,
-    NormalisesByChannel,
-    ReadsOnlyNeeds,
-    StacksFrames,
-    supports,
-)
+from workflow.scoring import fingerprints
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.utils.tracebacks import describe_error
 from workflow.windows import STACKED

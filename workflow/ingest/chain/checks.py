@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from workflow import transform_abilities as abilities
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.transform_abilities import ChecksPlace, supports
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import (
     from_stream,
@@ -16,7 +17,6 @@ from workflow.ingest.chain.description import (
 )
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
-from workflow.transform_abilities import ChecksPlace, supports
 
 
 def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:

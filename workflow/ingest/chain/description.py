@@ -2,19 +2,16 @@
 
 A stage declares an axis as -1 if its length is the frame's current particle count. Samples are
 stacked into batches, so an earlier stage must fix the count of that species, unless the chain ends
-with `workflow.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the data.
+with `workflow.abilities.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from workflow import ragged
-from workflow import transform_abilities as abilities
-from workflow.errors import DataError
-from workflow.protocols import Transform
-from workflow.ranges import RangeSampling
-from workflow.transform_abilities import (
+from workflow.abilities import ragged
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.transform_abilities import (
     FixesCounts,
     HasWindows,
     KeepsReferences,
@@ -23,6 +20,9 @@ from workflow.transform_abilities import (
     Shape,
     supports,
 )
+from workflow.arrays.ranges import RangeSampling
+from workflow.errors import DataError
+from workflow.protocols import Transform
 from workflow.types import Box
 from workflow.windows import TimeWindows
 from workflow.windows.steps import INPUT, TARGET

@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 
+from workflow.abilities.transform_abilities import Remembers, supports
 from workflow.protocols import Transform
-from workflow.transform_abilities import Remembers, supports
 from workflow.types import Frame
 
 

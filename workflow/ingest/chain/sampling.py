@@ -8,9 +8,9 @@ from functools import partial
 
 import numpy as np
 
+from workflow.arrays.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.ingest.chain.description import partial_reads
 from workflow.protocols import Transform
-from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Dropped, Frame, Key
 
 

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 SERVER_MODULE = "workflow.runtime.ray_private.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
-READERS = (*ALL, "workflow.ingest.transform_actor", "transforms.fields")
-MEMBERS = ("workflow.ingest.member_actor", "transforms.fields")
+READERS = (*ALL, "workflow.ingest.actors.transform_actor", "transforms.fields")
+MEMBERS = ("workflow.ingest.actors.member_actor", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker", "workflow.training.validation.validator")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
-KERNELS = "workflow.kernels"
+KERNELS = "workflow.arrays.kernels"
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
 
 _servers: dict[str, str] = {}  # the malloc settings of each running one, by address

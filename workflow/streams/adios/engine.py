@@ -29,6 +29,7 @@ from workflow.errors import ConfigError, DataError, StreamBroken, StreamError
 from workflow.process import channel
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
+from workflow.streams.layouts.store import slices
 from workflow.streams.openpmd.schema import RANK_TABLE
 from workflow.streams.openpmd.step import (
     Span,
@@ -262,7 +263,7 @@ class EngineStep:
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if all(name in self._small for name, _ in wanted):
-            return [self._small[name][_slices(span)].copy() for name, span in wanted]
+            return [self._small[name][slices(span)].copy() for name, span in wanted]
         if self._broken:
             raise StreamBroken(self._broken)
         if self._compressor:
@@ -343,7 +344,3 @@ class FlattenedEngine:
 def _shape(text: str) -> tuple[int, ...]:
     """Parse "48, 40" as (48, 40); a scalar has shape ()."""
     return tuple(int(n) for n in text.split(",") if n.strip())
-
-
-def _slices(span: Span) -> tuple[slice, ...]:
-    return tuple(slice(start, start + count) for start, count in zip(*span, strict=True))

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 
-LIBRARY_ENGINES = ("vtk", "xarray", "torch")
 VTK_INDEXES = (".pvd", ".series", ".foam", ".nek5000", ".case")  # list the files of all outputs
 VTK_WHOLES = (".pvtu", ".pvti", ".pvtr", ".pvtk", ".vtm", ".vtmb", ".vtpd")  # of one output
 VTK_FILES = (".vtu", ".vti", ".vtr", ".vts", ".vtp", ".vtk")

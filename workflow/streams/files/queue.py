@@ -23,9 +23,9 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.streams.files import bp as bp_files
+from workflow.streams.files.engines import HDF5_SIGNATURE
 from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.files.series import (
-    HDF5_SIGNATURE,
     PATTERN,
     ZARR_FILES,
     is_series,

@@ -13,9 +13,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
+from workflow.streams.files.engines import (
+    ENDINGS,
+    FORMATS,
+    HDF5_SIGNATURE,
+    LIBRARY_ENGINES,
+    NEVER_OPENPMD,
+)
 from workflow.streams.files.libraries import (
     CONTROL_FILE,
-    LIBRARY_ENGINES,
     VTK_INDEXES,
     VTK_WHOLES,
     library_engine,
@@ -30,20 +36,7 @@ from workflow.streams.files.names import (
     with_numbers,
 )
 
-ENDINGS = {
-    "bp5": r"\.bp[45]?",
-    "bp4": r"\.bp[45]?",
-    "hdf5": r"\.(?:h5|hdf5?)",
-    "json": r"\.json",
-    "zarr": r"\.zarr",
-    "sst": r"\.sst",
-    "netcdf": r"\.(?:nc4?|cdf)",
-    "npy": r"\.npy",
-}
 PATTERN = re.compile(r"%0?\d*T")
-HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
-SIGNATURES = {HDF5_SIGNATURE: "hdf5", b"\x93NUMPY": "npy"}
-SIGNATURES |= dict.fromkeys((b"CDF\x01", b"CDF\x02", b"CDF\x05"), "netcdf")
 USER_BLOCK = 512  # bytes before the HDF5 data in files of MATLAB 7.3 and of Julia's JLD2
 ZARR_FILES = ("zarr.json", ".zgroup", ".zarray")
 SEARCH_DEPTH = 2  # levels of subfolders in which a series is found, as in diags/hdf5
@@ -223,7 +216,7 @@ def _is_plain(file: Path) -> bool:
         metadata = file / "md.0" if file.is_dir() else file
         with suppress(OSError), metadata.open("rb") as opened:
             return b"basePath" not in opened.read(2**20)
-    return engine in ("netcdf", "npy")
+    return engine in NEVER_OPENPMD
 
 
 def _engine_of_name(path: Path) -> str | None:
@@ -238,7 +231,7 @@ def engine_of_content(path: Path) -> str | None:
                 head = file.read(USER_BLOCK + len(HDF5_SIGNATURE))
             if head[USER_BLOCK:] == HDF5_SIGNATURE:
                 return "hdf5"
-            return next((e for mark, e in SIGNATURES.items() if head.startswith(mark)), None)
+            return next((e for e, one in FORMATS.items() if head.startswith(one.signatures)), None)
         if any((path / name).is_file() for name in ZARR_FILES):
             return "zarr"
         return "bp5" if any((path / n).exists() for n in ("md.idx", "md.0", "data.0")) else None
@@ -350,7 +343,7 @@ def _families(files: Iterable[Path]) -> list[list[Path]]:
 
 
 def _is_bare_arrays(path: Path) -> bool:
-    return _engine_of_name(path) in ("netcdf", "npy")
+    return _engine_of_name(path) in NEVER_OPENPMD
 
 
 def _is_openpmd_json(series: Path) -> bool:

@@ -7,17 +7,16 @@ import warnings
 from contextlib import closing, suppress
 from itertools import filterfalse, islice
 from pathlib import Path
+from pkgutil import resolve_name
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.files.libraries import (
-    LIBRARY_ENGINES,
-    VTK_CONTAINERS,
-    library_engine,
-    xarray_engine,
+from workflow.streams.files.engines import (
+    FORMATS,
+    NEVER_OPENPMD,
 )
+from workflow.streams.files.libraries import VTK_CONTAINERS, library_engine, xarray_engine
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import engine_of_content
-from workflow.streams.layouts.npy_store import NpyStore, TensorStore
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import FileStore
 from workflow.streams.layouts.xarray_store import XarrayStore, variables_of
@@ -25,7 +24,6 @@ from workflow.utils.install import install_command
 
 MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")
-NEVER_OPENPMD = ("netcdf", "npy", *LIBRARY_ENGINES)
 VTK_VALUES = ("point_data/", "cell_data/")  # see `workflow.streams.vtk.arrays`
 EXTRAS = {"cfgrib": "grib", "pyvista": "vtk"}  # by package; otherwise "arrays"
 
@@ -39,24 +37,10 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
     """
     engine = engine_of_content(path) or ("npy" if path.suffix == ".npy" else library_engine(path))
     try:
-        if engine == "xarray":
-            with warnings.catch_warnings(action="ignore"):  # about future defaults
-                return _open_with_xarray(path)
-        if engine == "torch":
-            return TensorStore(path)
-        if engine == "zarr":
-            from workflow.streams.layouts.zarr_store import ZarrStore
-
-            return ZarrStore(path)
-        if engine == "npy":
-            return NpyStore(path)
-        if engine == "netcdf":
-            from workflow.streams.layouts.netcdf_store import NetcdfStore
-
-            return NetcdfStore(path)
-        from workflow.streams.layouts.hdf5_store import Hdf5Store
-
-        return Hdf5Store(path, growing=growing)
+        name = FORMATS[engine or "hdf5"].store or FORMATS["hdf5"].store
+        options = {"growing": growing} if name == FORMATS["hdf5"].store else {}
+        store: FileStore = resolve_name(f"{__package__}.{name}")(path, **options)
+        return store
     except ImportError as e:
         raise missing_package(path, e.name or "") from e
     except ConfigError:
@@ -65,15 +49,15 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
         raise DataError(f"{path} cannot be read: {e}. Check that it is complete.") from e
 
 
-def _open_with_xarray(path: Path) -> FileStore:
-    engine = xarray_engine(path)
-    if engine == "cfgrib":
-        from workflow.streams.layouts.grib_store import GribStore
+def open_with_xarray(path: Path) -> FileStore:
+    with warnings.catch_warnings(action="ignore"):  # about future defaults
+        if (engine := xarray_engine(path)) == "cfgrib":
+            from workflow.streams.layouts.grib_store import GribStore
 
-        return GribStore(path)
-    import xarray
+            return GribStore(path)
+        import xarray
 
-    dataset = xarray.open_dataset(path, engine=engine, decode_cf=False)
+        dataset = xarray.open_dataset(path, engine=engine, decode_cf=False)
     return XarrayStore(variables_of(dataset), dataset)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workflow.holdout import holds_out_trajectory
+from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Member

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import supports
 from workflow.errors import DataError
 from workflow.plugins import suggest_name
 from workflow.streams.files.names import natural_order
@@ -25,7 +26,6 @@ from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import ArrayInfo, HasTexts, Store, whole
 from workflow.streams.layouts.times import in_seconds, reference_s
 from workflow.streams.layouts.view import ArrayView
-from workflow.transform_abilities import supports
 from workflow.types import Array, Dimension
 
 PATTERNS = {"trajectory": r"[^/]+", "step": r"\d+", "time": r"-?\d+(?:[._]\d+)?(?:[eE][-+]?\d+)?"}

@@ -11,9 +11,9 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import supports
 from workflow.errors import DataError
 from workflow.streams.openpmd.step import Span, StreamWarnings
-from workflow.transform_abilities import supports
 from workflow.types import Array
 
 NUMERIC = "biufc"  # kinds of dtype

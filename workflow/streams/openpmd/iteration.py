@@ -17,8 +17,8 @@ from typing import TypeVar
 
 import numpy as np
 
+from workflow.arrays.ranges import Draw, Ranges, select_ranges
 from workflow.errors import DataError, StreamError
-from workflow.ranges import Draw, Ranges, select_ranges
 from workflow.streams.openpmd.boxes import find_boxes
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import LABEL, decode_label

@@ -19,8 +19,8 @@ from functools import cached_property
 
 import numpy as np
 
+from workflow.contract.off_grid import are_indices
 from workflow.errors import DataError
-from workflow.off_grid import are_indices
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
 from workflow.streams.openpmd.step import Span, read_attribute

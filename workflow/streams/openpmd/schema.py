@@ -18,7 +18,7 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from workflow import off_grid
+from workflow.contract import off_grid
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import decode_dimensions
 from workflow.types import DIMENSIONLESS, Array, Series, Unit
@@ -78,7 +78,7 @@ class Layout:
     static: AttributeSet | None = None  # static attributes shared with other iterations
     varying: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `static` is set
 
-    def group(self, path: str) -> None:
+    def group(self: Layout | AttributeSet, path: str) -> None:
         """Add a group and its ancestors."""
         parts = path.strip("/").split("/")
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
@@ -116,7 +116,7 @@ def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
 
 
 def off_grid_shape(series: Series, mesh: str) -> tuple[int, ...]:
-    """Return the shape of a mesh that is beside the grid, or else (); see `workflow.off_grid`."""
+    """Return the shape of a mesh that is beside the grid, or else (); see `contract.off_grid`."""
     axes = decode_dimensions(series.attributes.get(f"{MESHES}{mesh}/{DIMENSIONS}", "[]"))
     return tuple(axis.size for axis in axes) if off_grid.are_indices(axes) else ()
 
@@ -176,10 +176,7 @@ class AttributeSet:
     attributes: dict[str, Attribute] = field(default_factory=dict)
     groups: set[str] = field(default_factory=set)
 
-    def group(self, path: str) -> None:
-        """Add a group and its ancestors."""
-        parts = path.strip("/").split("/")
-        self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
+    group = Layout.group
 
 
 def static_attributes(form: IterationStructure) -> AttributeSet:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
@@ -44,8 +44,9 @@ class ArrayFileReader(StepReader):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(name, silence_s=silence_s, clock=clock)
+        self._layout = layout
         self._order = FileOrder(layout)
-        self._files = FileQueue(path, engine, idle_s=idle_s, clock=clock, arrange=self._order)
+        self._files = FileQueue(path, engine, idle_s=idle_s, clock=clock, arrange=self._arrange)
         self._files.wait_for_first(name, deadline_s)
         self._warn_of_unmatched()
         self._sequence = OutputSequence(layout, self._warnings, validate_every=validate_every)
@@ -58,6 +59,9 @@ class ArrayFileReader(StepReader):
         self._store: FileStore | None = None
         self._latest: Iteration | None = None  # the last one that was parsed
         self._incomplete = False  # whether the last file was unreadable or not closed
+
+    def _arrange(self, pattern: Path, files: Sequence[Path]) -> list[Path]:
+        return self._order(pattern, files)
 
     def _next_step(self) -> NextStep | None:
         try:
@@ -157,8 +161,9 @@ class ArrayFileReader(StepReader):
         file = self._files.path
         before = self._fingerprint
         self._fingerprint = fingerprint(file)
-        if self._fingerprint == before:
-            return False
+        return self._fingerprint != before and self._load_growing(file)
+
+    def _load_growing(self, file: Path) -> bool:
         try:
             self._load(file, growing=True)
         except MID_WRITE:  # the last look reports what remains

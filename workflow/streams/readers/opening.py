@@ -7,8 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
+from workflow.streams.files.engines import (
+    FORMATS,
+    NEVER_OPENPMD,
+)
 from workflow.streams.files.foreign import refuse_foreign
-from workflow.streams.files.libraries import LIBRARY_ENGINES
 from workflow.streams.files.series import PATTERN, resolve_source
 from workflow.streams.sst.contact import Contact, resolve_stream
 from workflow.utils.commands import billow_command
@@ -18,17 +21,7 @@ if TYPE_CHECKING:
     from workflow.streams.readers.proxy import ProxyReader
     from workflow.streams.readers.step_reader import StepReader
 
-READERS = {
-    "sst": "SST",
-    "bp5": "BP",
-    "bp4": "BP",
-    "zarr": "zarr",
-    "hdf5": "hdf5",
-    "json": "json",
-    "netcdf": "netcdf",
-    "npy": "npy",
-    **{engine: engine for engine in LIBRARY_ENGINES},
-}
+READERS = {name: one.adios or name for name, one in FORMATS.items()}
 
 
 def open_reader(
@@ -116,7 +109,7 @@ def open_reader(
             silence_s=silence_s,
             idle_s=idle_s,
         )
-    if kind in ("netcdf", "npy", *LIBRARY_ENGINES):
+    if kind in NEVER_OPENPMD:
         raise ConfigError(needs_layout(path))
     if kind == "zarr":
         from workflow.streams.readers.archive import ArchiveReader

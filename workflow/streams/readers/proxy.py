@@ -14,9 +14,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
+from workflow.arrays.ranges import Draw
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
 from workflow.process.helper import HelperLost, HelperProcess
-from workflow.ranges import Draw
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.readers.held import require_released

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from workflow.arrays.ranges import Draw
 from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
 from workflow.process.service import Call, Service
-from workflow.ranges import Draw
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings

@@ -4,86 +4,51 @@ from __future__ import annotations
 
 import math
 import re
-import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.files.names import NUMBER, is_glob, names_give_order
-from workflow.streams.files.queue import FileQueue, fingerprint
-from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import warn_once
-from workflow.streams.openpmd.iteration import BASE
-from workflow.streams.readers.arrays import REOPEN_S
-from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.streams.readers.arrays import ArrayFileReader
 from workflow.streams.vtk.purged import PurgedTimes
 from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
 
 SCANNED = 3  # outputs that show a file's records; the first one often lacks some
 
 
-class VtkReader(StepReader):
+class VtkReader(ArrayFileReader):
     """The reader of the engine vtk. See `open_reader` for the arguments.
 
     A solver writes one output after the other. The newest output of a followed source is therefore
     held back until a later one appears, or nothing has changed for `idle_s`.
     """
 
-    def __init__(
-        self,
-        engine: str,
-        path: Path,
-        layout: SourceLayout,
-        *,
-        name: str,
-        deadline_s: float,
-        validate_every: int = 2,
-        silence_s: float = 30.0,
-        idle_s: float | None = None,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        super().__init__(name, silence_s=silence_s, clock=clock)
-        arrange = None if layout.files == "trajectories" else in_order
-        self._files = FileQueue(path, engine, idle_s=idle_s, clock=clock, arrange=arrange)
-        self._files.wait_for_first(name, deadline_s)
-        self._sequence = OutputSequence(layout, self._warnings, validate_every=validate_every)
-        self._follows = idle_s is not None
-        self._grows = self._follows and not self._files.is_series
-        self._file: RemoteFile | None = None
+    def __init__(self, engine: str, path: Path, layout: SourceLayout, **options: Any) -> None:
+        super().__init__(engine, path, layout, **options)
+        self._opened: RemoteFile | None = None
         self._waiting: deque[float | None] = deque()  # the times to read from that file
         self._taken = 0  # of its outputs
         self._taken_until = -math.inf  # the last of their times
         self._graphs = graph_cache()
         case = openfoam_case(self._files.path) if self._grows else None
         self._purged = case and PurgedTimes(case)
-        self._checked_at = -math.inf  # when a growing file was last examined
-        self._fingerprint: object = None  # that it had then
-        self._last_failed = False
 
-    def _next_step(self) -> NextStep | None:
-        try:
-            while not self._sequence:
-                if self._waiting:
-                    self._load(self._waiting.popleft())
-                elif not self._refill():
-                    return None
-            step = self._sequence.next()
-        except DataError as e:
-            self._last_failed = True
-            raise self._invalid(0, e) from e
-        self._last_failed = False
-        return NextStep(step=step, number=step.stamp.iteration, base=BASE)
+    def _arrange(self, pattern: Path, files: Sequence[Path]) -> list[Path]:
+        return [*files] if self._layout.files == "trajectories" else in_order(pattern, files)
 
-    def _invalid(self, number: int, error: Exception) -> DataError:
+    def _skip(self, error: Exception) -> IterationSkipped:
+        self._incomplete = self._follows
         names_file = str(openfoam_case(self._files.path) or self._files.path.parent) in str(error)
         return IterationSkipped(str(error) if names_file else f"{self._files.path}: {error}")
 
-    def _load(self, time: float | None) -> None:
-        file = self._file
+    def _load_time(self, time: float | None) -> None:
+        file = self._opened
         assert file is not None
         is_first = not self._taken
         number = None if self._sequence.layout.has_trajectories else self._number(file)
@@ -117,39 +82,30 @@ class VtkReader(StepReader):
         return list(range(first, self._taken))
 
     def _refill(self) -> bool:
-        """Queue more times; return False and update the state if there are none now."""
-        if (path := self._files.next()) is not None:
-            if self._files.is_series:
-                self._taken, self._taken_until = 0, -math.inf
-            self._queue(path, held_back=0)
-            return True
-        if self._files.over:
-            truncated = self._last_failed and self._follows
-            self._end(complete=self._has_read_any and not truncated)
-        elif self._grows and self._read_growing():
-            return True
-        else:
-            self._note_quiet()
-        return False
+        if not self._waiting:
+            return super()._refill()
+        self._load_time(self._waiting.popleft())
+        self._incomplete = False
+        return True
 
-    def _read_growing(self) -> bool:
-        now = self._clock()
-        if now - self._checked_at < REOPEN_S:
-            return False
-        self._checked_at = now
-        before, self._fingerprint = self._fingerprint, fingerprint(self._files.path)
-        if self._fingerprint == before:
-            return False
+    def _read_finished(self, file: Path) -> None:
+        if self._files.is_series:
+            self._taken, self._taken_until = 0, -math.inf
+        self._queue(file, held_back=0)
+
+    def _load_growing(self, file: Path) -> bool:
         try:
-            self._queue(self._files.path, held_back=1)
+            self._queue(file, held_back=1)
         except DataError:  # it is being written; the last look reports what remains
             return False
         return bool(self._waiting)
 
     def _queue(self, path: Path, *, held_back: int) -> None:
-        self._file = RemoteFile(path, self._file.decomposed if self._file and self._taken else None)
-        earlier = sum((t or 0.0) <= self._taken_until for t in self._file.times)
-        has_gone_back = (self._file.times[-1] or 0.0) < self._taken_until < math.inf
+        self._opened = RemoteFile(
+            path, self._opened.decomposed if self._opened and self._taken else None
+        )
+        earlier = sum((t or 0.0) <= self._taken_until for t in self._opened.times)
+        has_gone_back = (self._opened.times[-1] or 0.0) < self._taken_until < math.inf
         if self._grows and self._taken and (has_gone_back or earlier > self._taken):
             warn_once(
                 str(path),
@@ -157,17 +113,18 @@ class VtkReader(StepReader):
                 "Its repeated outputs are skipped, and a time window may span both attempts",
             )
         later: Sequence[float | None] = [
-            t for t in self._file.times if (t or 0.0) > self._taken_until
+            t for t in self._opened.times if (t or 0.0) > self._taken_until
         ]
         if self._purged and None not in later:
-            later = self._purged.completed([t or 0.0 for t in self._file.times], self._taken_until)
+            later = self._purged.completed(
+                [t or 0.0 for t in self._opened.times], self._taken_until
+            )
         self._waiting = deque(later[: len(later) - held_back])
 
     def _close_source(self) -> None:
-        self._sequence.keep(0, 0)
+        super()._close_source()
         self._waiting.clear()
-        self._count_bytes_of(None)
-        self._file = None
+        self._opened = None
 
 
 def in_order(pattern: Path, files: Sequence[Path]) -> list[Path]:

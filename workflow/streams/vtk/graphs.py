@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse
 
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.streams.vtk.blocks import Block
 from workflow.types import Array
 

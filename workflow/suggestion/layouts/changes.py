@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from workflow import streams
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.errors import DataError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.layouts.spec import SourceLayout

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from workflow.cell_weights import LEVELS
-from workflow.field_scores import levels_differ
+from workflow.scoring.cell_weights import LEVELS
+from workflow.scoring.field_scores import levels_differ
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.listing import Entry, Survey
 

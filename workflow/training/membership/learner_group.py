@@ -459,8 +459,7 @@ class LearnerGroup(LearnerRegistry):
             return
         del self.members[node.name]
         self._dispatcher.forget(member.behind)
-        self._executor.kill(node)
-        self._journal.write("learner/lost", learner=node.name, why=why, step=self.steps)
+        self._driver.lost(node, why, counts=False, step=self.steps)
         if self._closing:
             self._unreplaced.append((node.name, why))
             return
@@ -533,8 +532,7 @@ class LearnerGroup(LearnerRegistry):
 
     def _on_started(self, member: LearnerMember, about: ProcessInfo) -> None:
         member.note_started()
-        member.node.pid = about.pid
-        member.node.host = about.host
+        self._driver.started(member.node, about, joins=False)
         member.address = about.address
         if self._first_start_at is None:
             self._first_start_at = self._dispatcher.now()

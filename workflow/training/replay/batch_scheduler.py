@@ -18,14 +18,14 @@ from functools import partial
 from itertools import chain, islice, takewhile
 from typing import Any
 
-from workflow import stored
+from workflow.arrays import stored
 from workflow.errors import BillowError, PayloadLost
-from workflow.ingest.iteration import InFlightIteration
 from workflow.ingest.moments import merge_all
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import boxes_in, moments_by_box
+from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.process.recipes import BatchRecipe
 from workflow.protocols import BatchLoss, Normaliser
-from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, actor_index
 from workflow.state.box_sets import BoxSet

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from workflow.recipes import BatchRecipe, arrays_of
-from workflow.stored import any_stored
+from workflow.arrays.stored import any_stored
+from workflow.process.recipes import BatchRecipe, arrays_of
 from workflow.types import Batch
 
 COPIED_BYTES = 2**12  # a smaller array is not worth a buffer of its own

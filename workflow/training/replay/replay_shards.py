@@ -14,7 +14,7 @@ from typing import Any
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.types import Array
 
 MAX_LOG = 2000  # insertions and batches between two snapshots
@@ -122,21 +122,14 @@ class ShardSupervisor:
         """Replace the actor, unless that has happened already."""
         if node is not self.node:
             return
-        self._driver.executor.kill(node)
-        self._driver.journal.write("shard/lost", node=node.name, why=str(error))
-        self._driver.restarts.note(node.name, str(error))
+        self._driver.lost(node, error)
         self.node = self._spawn()
         if self._restorable or not self._rewind():
             self._restore()
 
     def _spawn(self) -> ActorHandle:
         node, call = self._start()
-
-        def started(about: ProcessInfo) -> None:
-            node.pid = about.pid
-            node.host = about.host
-            self._driver.journal.write("shard/join", node=node.name, pid=node.pid, host=node.host)
-
+        started = partial(self._driver.started, node)
         self._driver.dispatcher.expect(call, started, on_actor_lost(partial(self.lose, node)))
         return node
 

@@ -9,14 +9,14 @@ from functools import partial
 from itertools import chain, cycle
 from typing import Any
 
-from workflow import stored
+from workflow.arrays import stored
+from workflow.arrays.stored import LOST
 from workflow.errors import BillowError, PayloadLost
 from workflow.ingest import detached
 from workflow.ingest.partition import ShardGroups
 from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import SharedArgument, object_exists
-from workflow.stored import LOST
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor
 from workflow.training.replay.shard_server import FillReport, Served, ServeRequest, StepDraw
 from workflow.training.replay.shard_work import (

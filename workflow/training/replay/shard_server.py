@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from workflow.arrays.stored import Source
 from workflow.errors import PayloadLost
 from workflow.ingest.detached import attached
 from workflow.protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
-from workflow.stored import Source
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.types import Array
 
 MAX_INSERTED = 256  # after a snapshot; fewer than the iterations that `InFlight` remembers

@@ -14,9 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import member_scores
-from workflow.cell_weights import CellWeights
-from workflow.model_abilities import (
+from workflow.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     PredictingLearner,
@@ -28,6 +26,8 @@ from workflow.model_abilities import (
 )
 from workflow.plugins import parameters_of
 from workflow.protocols import Imagines
+from workflow.scoring import member_scores
+from workflow.scoring.cell_weights import CellWeights
 from workflow.state.journal import Journal
 from workflow.training.validation.comparisons import (
     BaselineScores,
@@ -128,7 +128,7 @@ class BaselineMonitor:
         frames: See `make_comparison`.
 
     Attributes:
-        latest: The fields of the last `BaselineScores`, for the summary.
+        latest, others: The fields of the last `BaselineScores`, for the summary.
         weights: Returns how the cells of a field count.
         replay: Searches the training data, once the run has its replay shards.
     """
@@ -144,6 +144,7 @@ class BaselineMonitor:
         }
         self._due_at = 0.0  # time.monotonic()
         self.latest: dict[str, Any] | None = None
+        self.others: list[dict[str, Any]] = []
         self.weights: Callable[[], CellWeights] = CellWeights
         self.replay: ReplaySearch | None = None
 
@@ -202,10 +203,11 @@ class BaselineMonitor:
 
     def record(self, step: int, result: BaselineScores | None) -> None:
         """Journal the result of a request."""
-        self.latest = None if result is None else asdict(result)
-        if self.latest is not None:
-            members = self.latest.pop("members")
-            self._journal.write(EVENT, step=step, **self.latest)
+        each = [asdict(one) for one in (result, *result.others)] if result else []
+        self.latest, self.others = next(iter(each), None), each[1:]
+        for scores in each:
+            members, _ = scores.pop("members"), scores.pop("others")
+            self._journal.write(EVENT, step=step, **scores)
             if member_scores.varied_parameters(member["parameters"] for member in members):
-                metric = self.latest["metric"]
+                metric = scores["metric"]
                 self._journal.write(member_scores.EVENT, step=step, metric=metric, members=members)

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.callbacks import METHOD, CallbackRequest, CallbackResults
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Normaliser
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.scoring.callbacks import METHOD, CallbackRequest, CallbackResults
 from workflow.state.images import write_image
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.held_out import HeldOutWindows

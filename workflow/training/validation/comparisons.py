@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from workflow import scores
-from workflow.context_arrays import without_context
-from workflow.recipes import Deferred
-from workflow.scores import quantiles, split_cloud
+from workflow.abilities.context_arrays import without_context
+from workflow.process.recipes import Deferred
+from workflow.scoring import scores
+from workflow.scoring.scores import better_baselines, quantiles, split_cloud
 from workflow.training.validation.neighbours import NeighbourSearch
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array
@@ -32,7 +32,8 @@ class BaselineScores:
         floor: The error that sampling noise alone would cause, if there is any.
         beaten_by: The baselines that are better than the model.
         samples: The number of samples that were scored.
-        members: See `workflow.member_scores.by_member`. They have an event of their own.
+        members: See `workflow.scoring.member_scores.by_member`. They have an event of their own.
+        others: The same comparison by further scores, each with its own event.
     """
 
     metric: str
@@ -42,12 +43,12 @@ class BaselineScores:
     beaten_by: list[str]
     samples: int
     members: Sequence[Mapping[str, Any]] = ()
+    others: Sequence[BaselineScores] = ()
 
     def including(self, baselines: Mapping[str, float]) -> BaselineScores:
         """Return the scores with further baselines."""
         errors = {**self.baselines, **baselines}
-        scores = scores_of(self.metric, self.value, errors, self.floor, samples=self.samples)
-        return replace(scores, members=self.members)
+        return replace(self, baselines=errors, beaten_by=better_baselines(self.value, errors))
 
 
 def scores_of(
@@ -61,13 +62,12 @@ def scores_of(
     """Compare a model's error with those of its baselines."""
     if not math.isfinite(value):
         value = math.inf
-    beaten_by = [name for name, error in baselines.items() if error < value]
     return BaselineScores(
         metric=metric,
         value=value,
         baselines=baselines,
         floor=floor,
-        beaten_by=beaten_by,
+        beaten_by=better_baselines(value, baselines),
         samples=samples,
     )
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from workflow import ragged
-from workflow.cell_weights import CellWeights
-from workflow.context_arrays import without_context
-from workflow.field_scores import TrueField, draws_differ, levels_differ
-from workflow.member_scores import Origin, by_member
-from workflow.stored import fetched
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import without_context
+from workflow.arrays.stored import fetched
+from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.field_scores import FIELD_SCORES, TrueField, draws_differ, levels_differ
+from workflow.scoring.member_scores import Origin, by_member
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
 from workflow.training.validation.nearest_design import DesignSearch
 from workflow.training.validation.scoring import Arrays
@@ -57,7 +57,10 @@ class Regression(Comparison):
         if trial is None:
             return None
         draws = DRAWS if draws_differ(trial, first[self.target]) else 1
-        relative = defaultdict[str, list[Array]](list)  # each sample's scores by channel
+        main, *others = [(score.name, score.of_draws) for score in FIELD_SCORES]
+        ways: dict[str, Any] = dict([("CRPS", TrueField.crps) if draws > 1 else main, *others])
+        found = {way: defaultdict[str, list[Array]](list) for way in ways}  # by sample and channel
+        relative = next(iter(found.values()))
         uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
         for box, (arrays, drawn) in zip(self.boxes, self._predictions(method, draws), strict=True):
             truth = arrays[self.target]
@@ -70,8 +73,11 @@ class Regression(Comparison):
                 truth = masked_like(start[0], truth)  # nothing is predicted where it was invalid
             cells = self.weights.of(box, arrays, self.target)
             field = TrueField(truth, cells)
-            for name, guess in (guesses | {"mean": field.spatial_mean()[None]}).items():
-                relative[name].append(field.crps(guess) if draws > 1 else field.vrmse(guess[0]))
+            for name, guess in (
+                guesses | {"mean": field.spatial_mean().reshape(1, *truth.shape)}
+            ).items():
+                for way, score in ways.items():
+                    found[way][name].append(score(field, guess))
             if np.isnan(relative[MODEL][-1]).all() and not np.isnan(truth).all():
                 for name, guess in (guesses | {"truth": truth[None]}).items():
                     uniform[name].append(_channel_means(guess, truth))
@@ -80,13 +86,13 @@ class Regression(Comparison):
             return self._of_uniform_targets(uniform)
         if cells.by_level and any(map(levels_differ, truth)):
             warn_of_shared_scale(self.weights.levels)
-        errors = {name: float(np.mean(scores, where=defined)) for name, scores in relative.items()}
-        metric = f"{'CRPS' if draws > 1 else 'VRMSE'} of {self.target}"
-        if how := self.weights.describe(cells):
-            metric += f" ({how})"
-        samples = int(defined.any(axis=1).sum())
-        scores = scores_of(metric, errors.pop(MODEL), errors, samples=samples)
-        return replace(scores, members=self._by_member(relative))
+        how = self.weights.describe(cells)
+        samples, results = int(defined.any(axis=1).sum()), []
+        for way, each in found.items():
+            errors = {name: float(np.mean(scores, where=defined)) for name, scores in each.items()}
+            metric = f"{way} of {self.target}" + (f" ({how})" if how else "")
+            results.append(scores_of(metric, errors.pop(MODEL), errors, samples=samples))
+        return replace(results[0], members=self._by_member(relative), others=results[1:])
 
     def search(self, scores: BaselineScores) -> DesignSearch | None:
         """Return the search for the nearest designs, if these are steady ones."""

@@ -11,16 +11,16 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow.abilities.context_arrays import without_context
+from workflow.arrays import stored
 from workflow.config.loader import Config
-from workflow.context_arrays import without_context
 from workflow.contract import DataContract, differences
 from workflow.errors import BillowError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import ContractCheck, takes_other_parameters
-from workflow.ingest.offline import find_recordings
-from workflow.ingest.pipeline import Pipeline
-from workflow.ingest.unseen_data import Data, is_config, load_source, read_simulations
+from workflow.ingest.local.offline import find_recordings
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.unseen_data import Data, is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.types import Member, Sample

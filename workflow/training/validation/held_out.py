@@ -26,15 +26,15 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow.abilities.ragged import SHAPES, join, split
+from workflow.arrays import stored
 from workflow.errors import CheckpointError, PayloadLost
 from workflow.ingest.detached import fetch_list
+from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser
-from workflow.ragged import SHAPES, join, split
-from workflow.recipes import RawSamples
 from workflow.runtime.executor import Executor
-from workflow.score_units import Scoring
-from workflow.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import Scoring
+from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.training.validation.score_scale import ScoreScale
 from workflow.training.validation.scoring import PART, LossRequest, stack
 from workflow.types import Array, Box, Domain, Member, Sample
@@ -72,7 +72,7 @@ class HeldOutWindow:
 class HeldOutWindows:
     """Stores up to `windows` windows, with at most `keep` samples in total.
 
-    `ragged` samples are joined instead of stacked; see `workflow.ragged`. `history` is the number
+    `ragged` samples are joined instead of stacked; see `abilities.ragged`. `history` is the number
     of input frames of a time window. For `model` and `converts`, see `ScoreScale`. A network gets
     `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a held-out sample the
     size of a training sample.
@@ -194,7 +194,7 @@ class HeldOutWindows:
         """Return the samples of all windows, oldest window first."""
         return [sample for window in self._windows for sample in window.samples]
 
-    def collect(self, executor: Executor, iterations: list[list[Any]]) -> None:
+    def fetch_new(self, executor: Executor, iterations: list[list[Any]]) -> None:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
             packs = iterations.pop(0)
@@ -213,6 +213,8 @@ class HeldOutWindows:
         if nodes_lost != self._nodes_lost:
             self._nodes_lost = nodes_lost
             self._discard_lost()
+
+    collect = fetch_new  # the released name, which also takes its old keywords
 
     def _discard_lost(self) -> None:
         left = []

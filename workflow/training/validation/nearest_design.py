@@ -7,9 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workflow import ragged, stored
-from workflow.context_arrays import without_context
-from workflow.field_scores import vrmse
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import without_context
+from workflow.arrays import stored
+from workflow.scoring.field_scores import vrmse
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array
 from workflow.windows.steps import EDGES, POSITIONS

@@ -14,7 +14,7 @@ import numpy as np
 
 from workflow.runtime.dispatcher import Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
-from workflow.scores import NEIGHBOURS, best_neighbour_count, quantiles
+from workflow.scoring.scores import NEIGHBOURS, best_neighbour_count, quantiles
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array
 

@@ -10,21 +10,21 @@ from typing import Any
 
 import numpy as np
 
-from workflow.errors import DataError
-from workflow.member_scores import Origin
-from workflow.model_abilities import (
+from workflow.abilities.model_abilities import (
     ModelAttributes,
     NamesChannels,
     PredictingLearner,
     Predicts,
     supports,
 )
+from workflow.errors import DataError
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.monitor.vortex_map import vortex_map
+from workflow.process.recipes import Deferred
 from workflow.protocols import Imagines
-from workflow.recipes import Deferred
-from workflow.scores import EVALUATION_SAMPLES, vortex_score
+from workflow.scoring.member_scores import Origin
+from workflow.scoring.scores import EVALUATION_SAMPLES, vortex_score
 from workflow.state.journal import Journal
 from workflow.training.validation.held_out import HeldOutWindows, rotate
 from workflow.training.validation.scoring import Arrays, Normalisation

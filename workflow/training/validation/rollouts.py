@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from workflow import ragged
-from workflow.cell_weights import CellWeights
-from workflow.field_scores import TrueField
-from workflow.recipes import Deferred
+from workflow.abilities import ragged
+from workflow.process.recipes import Deferred
+from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.field_scores import TrueField
 from workflow.training.validation.held_out import rotate
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array, Box, Sample
@@ -26,7 +26,7 @@ MAX_BYTES = 2**22  # of those; at least one is used
 
 @dataclass(frozen=True)
 class RolloutErrors:
-    """The VRMSE after 1, 2, ... steps; see `workflow.field_scores`."""
+    """The VRMSE after 1, 2, ... steps; see `workflow.scoring.field_scores`."""
 
     model: list[float]
     persistence: list[float]

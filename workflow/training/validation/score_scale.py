@@ -15,14 +15,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow import ragged, stored
-from workflow.context_arrays import is_affine, without_context
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import is_affine, without_context
+from workflow.abilities.model_abilities import ModelAttributes
+from workflow.abilities.transform_abilities import HasScale, MeasuresScores, SharesScale, supports
+from workflow.arrays import stored
 from workflow.errors import PayloadLost
-from workflow.model_abilities import ModelAttributes
+from workflow.process.recipes import by_channel
 from workflow.protocols import Normaliser
-from workflow.recipes import by_channel
-from workflow.score_units import Conversion, Units
-from workflow.transform_abilities import HasScale, MeasuresScores, SharesScale, supports
+from workflow.scoring.score_units import Conversion, Units
 from workflow.types import Array, Sample
 from workflow.windows.steps import TARGET, count_steps, step_shapes
 

@@ -14,12 +14,13 @@ from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from typing import Any
 
-from workflow import ragged, stored
-from workflow.context_arrays import with_parameters
+from workflow.abilities import ragged
+from workflow.abilities.context_arrays import with_parameters
+from workflow.arrays import stored
+from workflow.process.recipes import Deferred, LazyWindows, RawSamples
 from workflow.protocols import Normaliser
-from workflow.recipes import Deferred, LazyWindows, RawSamples
-from workflow.score_units import Scoring, ValidationArrays
-from workflow.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import Scoring, ValidationArrays
+from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.types import Array
 from workflow.windows.steps import single_step
 

@@ -16,11 +16,11 @@ from typing import Any
 
 import numpy as np
 
+from workflow.abilities.model_abilities import DividesWindows, supports
+from workflow.abilities.ragged import collates
+from workflow.abilities.transform_abilities import HasScale
 from workflow.config.schema import ValidationConfig
-from workflow.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, overlap_warning
-from workflow.model_abilities import DividesWindows, supports
 from workflow.protocols import Normaliser
-from workflow.ragged import collates
 from workflow.runtime.executor import (
     RESULT_TIMEOUT_S,
     ActorFuture,
@@ -28,7 +28,8 @@ from workflow.runtime.executor import (
     Executor,
     gather_results,
 )
-from workflow.scores import EVALUATION_SAMPLES
+from workflow.scoring.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, overlap_warning
+from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.membership.learner_group import LearnerGroup
@@ -37,8 +38,8 @@ from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.training.validation.previews import Previews
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
-from workflow.transform_abilities import HasScale
 from workflow.types import Array, Sample
+from workflow.utils.prefixes import under
 from workflow.windows.steps import TARGET
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
@@ -123,7 +124,7 @@ class Validator:
         )
         self._unit_moments: Mapping[str, Array] = {}  # at the last such time
 
-    def watch(
+    def start_if_due(
         self,
         executor: Executor,
         learners: LearnerGroup,
@@ -149,6 +150,8 @@ class Validator:
         calls = share_losses(executor, learners, nodes, request, take=self._recorder(step, moments))
         self._request_extras(executor, learners, nodes[0], step, moments)
         return calls
+
+    watch = start_if_due  # the released name, which also takes its old keywords
 
     def _request_extras(
         self,
@@ -377,11 +380,7 @@ class Validator:
         self.windows.load_state(state)
         self.matrix.load_state(state)
         self._units = int(state.get("units", 0))
-        self._unit_moments = {
-            name.removeprefix(UNIT_MOMENTS): np.asarray(array)
-            for name, array in state.items()
-            if name.startswith(UNIT_MOMENTS)
-        }
+        self._unit_moments = {n: np.asarray(a) for n, a in under(UNIT_MOMENTS, state).items()}
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
 
     def load_without_samples(self, state: Mapping[str, Array]) -> None:

@@ -12,7 +12,7 @@ from learners.deploy.encodings import Encoding, contract, modes, train_size, tt_
 from learners.deploy.reconstruction import partition, teacher_forcing, within_memory
 from learners.state.snapshots import copy_weights
 from tests.support.deploy_kit import Case, relative, supervised
-from workflow.digests import digest_of
+from workflow.arrays.digests import digest_of
 from workflow.errors import ConfigError
 from workflow.evaluation.export import ExportOptions
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from workflow.arrays.digests import digest_of
 from workflow.compat.adapters.training.aggregation.base import (
     ActorAggregator,
     Aggregator,
@@ -20,7 +21,6 @@ from workflow.compat.adapters.training.aggregation.base import (
     StepGradients,
     drop_lost_gradients,
 )
-from workflow.digests import digest_of
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle

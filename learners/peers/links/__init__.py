@@ -1,0 +1,1 @@
+"""The transport that spreads a message over several network links."""

@@ -1,0 +1,94 @@
+"""What is defined in one place reaches all who use it."""
+
+import sys
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import billow
+from workflow.cli.display.final_block import print_summary
+from workflow.monitor.run_stats import WARNING, RunStats, WarningList
+from workflow.monitor.wording import explain_metric
+from workflow.scoring import field_scores
+from workflow.state.journal import ACTORS
+from workflow.state.liveness import ending_kind
+
+NETWORK = {"use": "torch.nn:Conv1d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
+CONFIG = {
+    "source": {"producer": {"use": f"{__name__}:waves"}},
+    "transforms": {"chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
+    "replay": {"batch_size": 2, "batches_per_sample": 1},
+    "learners": {
+        "model": {"use": "learners.supervised:Supervised", "network": NETWORK},
+        "optimizer": {"use": "torch.optim:SGD", "lr": 0.01},
+    },
+}
+SHAPE = np.sin(np.arange(16.0))
+
+
+def waves():
+    for step in range(14):
+        yield {"u": SHAPE + 0.5 * step}
+
+
+@pytest.mark.medium
+def test_a_new_score_is_one_entry(tmp_path, capsys, request):
+    score = field_scores.FieldScore("MAE", "an error", lambda truth, guess: truth.crps(guess[None]))
+    field_scores.FIELD_SCORES.append(score)
+    request.addfinalizer(field_scores.FIELD_SCORES.pop)
+    run = billow.run(CONFIG, out=tmp_path / "run", inline=True)
+    (found,) = run.summary["other_scores"]
+    expected = np.abs(SHAPE - SHAPE.mean()).mean() / SHAPE.std()
+    assert found["baselines"]["mean"] == pytest.approx(expected, rel=1e-4)
+    assert billow.evaluate(run)["one_step"]["model MAE"] == pytest.approx(found["value"], rel=1e-4)
+    print_summary(run.summary, run.folder)
+    assert "MAE of target" in capsys.readouterr().out
+    assert explain_metric(found["metric"]) == "MAE is an error."
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("learners", [1, 2])
+def test_a_training_step_calls_no_adapter_of_earlier_releases(tmp_path, learners):
+    def calls(steps):
+        counts = Counter()
+
+        def note(frame, event, _):
+            if event == "call" and "/workflow/compat/" in frame.f_code.co_filename:
+                counts[frame.f_back.f_code.co_qualname] += 1
+
+        changes = f"learners.count={learners}", f"limits.steps_after_end={steps}"
+        sys.setprofile(note)
+        try:
+            billow.run(CONFIG, *changes, out=tmp_path / str(steps), inline=True)
+        finally:
+            sys.setprofile(None)
+        return counts
+
+    few = calls(2)
+    assert few
+    assert dict(calls(32) - few) == {}
+
+
+@pytest.mark.parametrize("actor", ACTORS)
+def test_the_monitor_counts_the_restart_of_any_actor(actor):
+    stats = RunStats()
+    stats.add({"t": 0.0, "source": "run", "event": f"{ACTORS[actor]}/lost", "node": "a"})
+    assert stats.restarts == 1
+
+
+def test_only_older_runs_are_judged_by_their_words():
+    summary = {"reason": "NodeLost: gone"}
+    assert (ending_kind(summary), ending_kind(summary | {"kind": ""})) == ("NodeLost", "")
+    event = {"t": 0.0, "event": WARNING, "why": "shard-0 was lost: gone"}
+    for stored, kind in ({}, "lost shard-0"), ({"kind": ""}, ""):
+        warnings = WarningList()
+        warnings.add(event | stored)
+        assert [warning.kind for warning in warnings.kinds.values()] == [kind]
+
+
+@pytest.mark.parametrize("package", ["workflow", "learners", "transforms", "producers"])
+def test_no_folder_has_more_than_25_modules(package):
+    files = Path(billow.__file__).parents[1].glob(f"{package}/**/*.py")
+    assert max(Counter(file.parent for file in files).values()) <= 25

@@ -1,0 +1,1 @@
+"""What plug-ins may offer or ask for, beyond `workflow.protocols`."""

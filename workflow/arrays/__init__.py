@@ -1,0 +1,1 @@
+"""Arrays: their storage, digests, statistics and partial reads."""

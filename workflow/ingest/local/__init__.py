@@ -1,0 +1,1 @@
+"""Ingest in the calling process, for `check`, `evaluate`, `infer` and `validation.data`."""

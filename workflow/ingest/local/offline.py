@@ -1,0 +1,328 @@
+"""Read a series and its secondary series in the calling process, joined by iteration.
+
+`billow evaluate`, `infer` and `check` read through `read_iterations`. A run instead spreads this
+work over actors; see `workflow.ingest.scheduling.stream_join`.
+
+A frame's stream name seeds the random draws of the transforms. The caller therefore chooses the
+name, which must not depend on a path.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import time
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from workflow import streams
+from workflow.arrays.ranges import Draw
+from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
+from workflow.ingest import chain as chains
+from workflow.ingest.actors.secondary_actor import BufferedIteration, frames_for, match_boxes
+from workflow.ingest.actors.transform_actor import merge_iteration
+from workflow.ingest.intervals import OutputIntervals
+from workflow.ingest.tiles import Tiles, tiled
+from workflow.protocols import Arrival, Transform
+from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
+from workflow.streams.join import Join, JoinInput
+from workflow.streams.layouts.spec import SourceLayout
+from workflow.streams.layouts.step import DeclaredStep
+from workflow.streams.readers.copier import POLL_S
+from workflow.streams.readers.step_reader import StepReader
+from workflow.types import Box, Dropped, Frame, StreamState
+
+log = logging.getLogger(__name__)
+
+MAX_LEAD = 64  # iterations by which one live stream may lead another
+LOST_S = 300.0  # least time without growth after which an unclosed file is given up
+LAST_FILE_S = 10.0  # how long secondary files are awaited after the end of a live stream
+
+
+@dataclass(frozen=True, kw_only=True)
+class Iteration:
+    """A copy of one iteration.
+
+    Attributes:
+        number: The iteration number.
+        time_s: Simulation time [s].
+        boxes: The boxes that were read.
+        frames: One per box.
+        delayed: It waited for a sparser secondary stream, so it arrives in a burst.
+        declared: The step that a layout has made, which knows the cells of a mesh.
+        all_boxes: The number of boxes, including those that were not read.
+    """
+
+    number: int
+    time_s: float
+    boxes: Sequence[Box]
+    frames: Sequence[Frame | Dropped]
+    delayed: bool = False
+    declared: DeclaredStep | None = None
+    all_boxes: int = 0
+
+    def frames_with_data(self) -> list[Frame | Dropped]:
+        """Return the frames, except those that have none of the selected records."""
+        return [frame for frame in self.frames if isinstance(frame, Dropped) or frame.arrays]
+
+
+@dataclass(frozen=True)
+class Selection:
+    """What to copy from each iteration.
+
+    Attributes:
+        chain: The transforms, which determine the boxes and records.
+        tiles: Replace the writer's boxes.
+        max_boxes: Read only the first so many boxes.
+        draw: Chooses the particles to read; by default all.
+        every_box: Read all boxes, since a secondary series may number them differently.
+    """
+
+    chain: Sequence[Transform]
+    tiles: Tiles | None = None
+    max_boxes: int | None = None
+    draw: Draw | None = None
+    every_box: bool = False
+
+    def copy(self, arrival: Arrival, intervals: OutputIntervals | None = None) -> Iteration:
+        """Copy the selected data of an open iteration, and release it."""
+        intervals = intervals or OutputIntervals(())
+        step = getattr(getattr(arrival, "contents", None), "step", None)
+        try:
+            intervals.note(arrival)
+            arrival = tiled(arrival, self.tiles)
+            boxes = [box for box in arrival.boxes if chains.selects_box(self.chain, box)]
+            boxes = [*arrival.boxes] if self.every_box else boxes[: self.max_boxes]
+            records = chains.offered_records(self.chain, arrival.offers())
+            frames = intervals.stamp(arrival.read(boxes, records, self.draw))
+        finally:
+            arrival.release()
+        return Iteration(
+            number=arrival.iteration,
+            time_s=arrival.time_s,
+            boxes=boxes,
+            frames=frames,
+            all_boxes=len(arrival.boxes),
+            declared=step if isinstance(step, DeclaredStep) else None,
+        )
+
+
+@dataclass
+class ReadReport:
+    """What `read_iterations` has found so far.
+
+    Attributes:
+        records: The records that any of the series had.
+        missed: Iterations that were unreadable, or that the producer's queue discarded.
+        lost: Whether the last main series ended without being closed.
+    """
+
+    records: set[str] = field(default_factory=set)
+    missed: int = 0
+    lost: bool = False
+
+
+def read_iterations(
+    paths: Sequence[Path],
+    selection: Selection,
+    *,
+    name: str,
+    layout: SourceLayout | None = None,
+    engine: str | None = None,
+    wait_s: float | None = None,
+    report: ReadReport | None = None,
+) -> Generator[Iteration | None]:
+    """Yield the iterations of a series, with the records that its secondary series add.
+
+    None is yielded while no iteration is ready, and for an unreadable one.
+
+    Args:
+        paths: The main series, followed by any secondary series.
+        selection: What to read.
+        name: The `stream` of the frames.
+        layout: The meaning of the main series' arrays, if they are not openPMD.
+        engine: That of the main series. By default it is inferred from the path.
+        wait_s: Accept live streams and files that still grow, and wait this long for them to
+            appear. If None, files are read as they are now.
+        report: Is updated during the read.
+
+    Raises:
+        ConfigError: A path is ambiguous.
+        DataError: A recording is damaged.
+        StreamError: A stream does not appear or breaks.
+    """
+    report = report or ReadReport()
+    follow = wait_s is not None
+    running = follow and is_live(paths[0])
+    with ExitStack() as stack:
+
+        def open_series(
+            path: Path, selection: Selection, engine: str | None, layout: SourceLayout | None
+        ) -> _Series:
+            reader = _open_reader(path, name, engine, layout, wait_s, running=running)
+            stack.callback(reader.close)
+            return _Series(reader, selection, report, live=follow and is_live(path), follow=follow)
+
+        main = open_series(paths[0], selection, engine, layout)
+        every_box = replace(selection, every_box=True)
+        others = [open_series(path, every_box, None, None) for path in paths[1:]]
+        join = Join(main, others, 0.0, LAST_FILE_S) if running else Join(main, others)
+        if others and not any(series.live for series in (main, *others)):
+            with suppress(*[DataError] * follow):  # a first iteration may be yet to come
+                join.list_outputs(paths, layout, follow)
+        while (found := join.poll()) or not join.is_over():
+            yield found and _merged(*found, others)
+        report.lost = main.reader.state() is StreamState.PRODUCER_LOST
+        report.missed += int(main.reader.stats().get("gaps", 0))
+
+
+def read_frames(
+    paths: Sequence[Path],
+    chain: Sequence[Transform],
+    tiles: Tiles | None = None,
+    layout: SourceLayout | None = None,
+    *,
+    name: str = "recording",
+) -> Iterator[Frame | Dropped]:
+    """Yield the joined frames of recordings one by one; see `read_iterations`."""
+    return each_frame(read_iterations(paths, Selection(chain, tiles), name=name, layout=layout))
+
+
+def each_frame(iterations: Generator[Iteration | None]) -> Iterator[Frame | Dropped]:
+    """Yield the frames of iterations one by one, and wait while there is none."""
+    with closing(iterations):
+        for iteration in iterations:
+            if iteration is None:
+                time.sleep(POLL_S)
+            else:
+                yield from iteration.frames_with_data()
+
+
+# ---------------------------------------------------------------- paths
+
+
+def is_live(path: Path) -> bool:
+    """Return whether a path names an SST stream."""
+    return not _is_run_folder(path) and detect_contact_engine(str(path)) == "sst"
+
+
+def find_recordings(path: Path) -> list[list[Path]]:
+    """Return the series at a path, as [main series, *secondary series] per restart generation.
+
+    Raises:
+        ConfigError: The path is neither a series nor the folder of a run that recorded its stream.
+    """
+    if not _is_run_folder(path):
+        if not series_exists(path, detect_engine(path)):
+            raise ConfigError(
+                f"{path}: there is no such recording. Pass an archive from `billow record`, an "
+                "openPMD series, or the folder of a run that recorded its stream."
+            )
+        return [[path]]
+    folder = path / "recording"
+    mains = [file for file in folder.glob("*.zarr") if re.fullmatch(r"epoch-\d+", file.stem)]
+    if not mains:
+        raise ConfigError(
+            f"{path}: this run did not record its stream. Run it with source.record=true, or "
+            "generate data with `billow simulate CONFIG --out new.bp5 seed=...`."
+        )
+    mains.sort(key=lambda file: int(file.stem.removeprefix("epoch-")))
+    return [[main, *sorted(folder.glob(f"{main.stem}-*.zarr"))] for main in mains]
+
+
+def find_generations(paths: Sequence[Path], *, live: bool = False) -> list[list[Path]]:
+    """Return the `paths` of `read_iterations` for each restart generation of one simulation.
+
+    Args:
+        paths: A series or a run folder, followed by any that add records to it.
+        live: Whether to accept SST streams, which need not exist yet. Nor need the files beside
+            a live main stream.
+    """
+
+    def find(path: Path) -> list[list[Path]]:
+        may_appear = live and (is_live(path) or is_live(paths[0]))
+        return [[path]] if may_appear and not _is_run_folder(path) else find_recordings(path)
+
+    first, *others = map(find, paths)
+    added = [generations[0][0] for generations in others]
+    return [[*generation, *added] for generation in first]
+
+
+def _is_run_folder(path: Path) -> bool:
+    return (path / "journal").is_dir()
+
+
+def _open_reader(
+    path: Path,
+    name: str,
+    engine: str | None,
+    layout: SourceLayout | None,
+    wait_s: float | None,
+    *,
+    running: bool,
+) -> Any:
+    if wait_s is None:
+        engine = engine or detect_engine(path)
+        return streams.open_reader(engine, path, name=name, layout=layout, follow=False)
+    return streams.open_reader(
+        engine or detect_contact_engine(str(path)),
+        path,
+        name=name,
+        layout=layout,
+        deadline_s=wait_s,
+        lost_s=max(wait_s, LOST_S),
+        idle_s=math.inf if running and not is_live(path) else None,
+        apart=True,
+    )
+
+
+class _Series(JoinInput[Iteration]):
+    """An open series."""
+
+    def __init__(
+        self, reader: Any, selection: Selection, report: ReadReport, *, live: bool, follow: bool
+    ) -> None:
+        super().__init__(window=(MAX_LEAD - 1) * live, live=live)
+        self.reader = reader
+        self._selection = selection
+        self._intervals = OutputIntervals(selection.chain)
+        self._report = report
+        self._follow = follow
+
+    def state(self) -> StreamState:
+        return StreamState(self.reader.state())
+
+    def poll(self, writer_at: float) -> tuple[int, Iteration] | None:
+        if self._follow and isinstance(self.reader, StepReader):
+            self.reader.note_writer_at(writer_at)
+        began = time.monotonic()
+        try:
+            if (arrival := self.reader.poll()) is not None:
+                self._report.records.update(arrival.offers())
+                return arrival.iteration, self._selection.copy(arrival, self._intervals)
+        except (IterationSkipped, StreamBroken) as e:
+            if isinstance(e, StreamBroken) and not self._follow:
+                raise  # no writer can have died, so the file is damaged
+            log.warning("Skipping an unreadable output: %s", e)
+            self._report.missed += 1
+        if writer_at < math.inf or self.live or self.reader.stats()["quiet_s"] > LAST_FILE_S:
+            self.empty_at = began  # the last file may still grow
+        return None
+
+
+def _merged(
+    main: Iteration, matches: Sequence[Iteration | None], others: list[_Series]
+) -> Iteration:
+    added: list[Frame | Dropped] = []
+    for match, other in zip(matches, others, strict=True):
+        if match is not None:
+            boxes = match_boxes(main.boxes, match.boxes, main.all_boxes)
+            copied = BufferedIteration(tuple(match.boxes), [*match.frames], "")
+            added += frames_for(main.boxes, boxes, copied, other.reader.name, main.number).values()
+        elif other.outputs or (not other.is_over if other.unread is None else other.unread):
+            main = replace(main, delayed=True)
+    return replace(main, frames=merge_iteration(main.frames, added))

@@ -1,0 +1,88 @@
+"""Adapt a run's transforms to evaluation and inference: one step, no randomness."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.transform_abilities import Unrolls, WrapsFunction, supports
+from workflow.ingest import chain as chains
+from workflow.plugins import Call
+from workflow.protocols import Transform
+from workflow.types import Dropped, Frame
+
+log = logging.getLogger(__name__)
+
+
+def for_trained_model(chain: Sequence[Transform]) -> tuple[Transform, ...]:
+    """Return those of a run's transforms that prepare a trained model's input."""
+    stages: list[Any] = []
+    has_fields = bool(chains.field_arrays(chain))
+    for stage in chain:
+        augments = abilities.augments(stage)
+        if supports(stage, Unrolls):
+            stages.append(stage.one_step())
+        elif augments is None and has_fields and _is_custom(stage):
+            stages.append(UnlessRandom(stage))
+        elif not augments:
+            stages.append(stage)
+    return chains.with_field_check(stages)
+
+
+def may_augment(chain: Sequence[Transform]) -> bool:
+    """Return whether two samples of one place may be cut or changed differently."""
+    return any(_may_augment(stage) for stage in chains.after_window(chain))
+
+
+def _may_augment(stage: Transform) -> bool:
+    declared = abilities.augments(stage)
+    return _is_custom(stage) if declared is None else declared
+
+
+def _is_custom(stage: Transform) -> bool:
+    """Return whether a stage of a field chain is the user's, so that its effect is unknown."""
+    return not abilities.has_fields(stage) and chains.time_windows([stage]) is None
+
+
+class UnlessRandom:
+    """A stage whose result is discarded if it drew random numbers, unless it makes new arrays."""
+
+    def __init__(self, stage: Transform) -> None:
+        self._stage = stage
+        self._warned = False
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._stage, name)
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
+        before = _generator_states(rng)
+        result = self._stage.apply(frame, rng)
+        if _generator_states(rng) == before:
+            return result
+        if self._stage.makes():
+            self._warn_once("but the model needs its arrays, so results depend on its draws.")
+            return result
+        self._warn_once("so it is left out. If the model needs it, set augments = False on it.")
+        return frame
+
+    def _warn_once(self, consequence: str) -> None:
+        if self._warned:
+            return
+        self._warned = True
+        name = type(self._stage).__name__
+        if supports(self._stage, WrapsFunction) and isinstance(self._stage.function, Call):
+            name = self._stage.function.use
+        log.warning("The transform %s is random, %s", name, consequence)
+
+
+def _generator_states(rng: np.random.Generator) -> str:
+    """Return the positions of a generator and of the global ones."""
+    legacy: Any = np.random.get_state()
+    return repr((rng.bit_generator.state, legacy[1][:2], legacy[2:], hash(random.getstate())))

@@ -1,0 +1,681 @@
+"""Schedule and supervise the transform actors of a run.
+
+Every actor reads the metadata of the whole stream. The boxes of an iteration are assigned to the
+current readers when the first actor reports it (see `in_flight`), so actors never need to
+communicate. They may join, leave or fail while the stream runs:
+
+- The engine admits a new reader at a later step than the others have reached. It holds that
+  iteration until they catch up, and is then in sync. It reads nothing from iterations that were
+  assigned without it.
+- A failed actor is replaced. Its boxes go to readers that have not reached their iteration yet.
+  If there are none, its replacement reads them again from a file. On a live stream they are lost.
+- An unresponsive actor is killed, because it would stall the simulation.
+- While the readers stay the same, they take several iterations per call; see `leases`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from workflow.arrays.stored import Source
+from workflow.config.schema import TransformsConfig
+from workflow.errors import (
+    BillowError,
+    ConfigError,
+    DataError,
+    IterationSkipped,
+    NodeLost,
+    StreamBroken,
+    StreamTimeout,
+)
+from workflow.ingest.actors import packing
+from workflow.ingest.contracts import ContractCheck
+from workflow.ingest.messages import IterationInfo, Pack, PollResult, ReadResult, TransformResult
+from workflow.ingest.partition import ShardGroups
+from workflow.ingest.scheduling import readers
+from workflow.ingest.scheduling.in_flight import SKIPPED, InFlight
+from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.ingest.scheduling.leases import Leases
+from workflow.ingest.scheduling.mover import FrameMover
+from workflow.ingest.scheduling.ordered import OrderedStages
+from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
+from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
+from workflow.protocols import Assignment
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
+from workflow.streams.sst.contact import Contact, explain_hang
+from workflow.streams.sst.presence import adios_version
+from workflow.streams.status import OVER, StreamStatus
+from workflow.types import StreamState
+
+log = logging.getLogger(__name__)
+
+Handler = Callable[[ReaderState, Any], None]  # receives the first result of a reader's call
+
+
+class IngestCoordinator:
+    """Drives the transform actors and appends finished iterations to `ready`, in order.
+
+    Args:
+        driver: The run's shared services.
+        start: Starts the transform actor of this name.
+        transforms: The number of actors, their timeout and the prefetch limit.
+        assignment: Assigns the boxes of an iteration to the actors.
+        live: Whether unread data disappears with the producer, as it does over SST.
+        silence_s: Time without progress after which the stream counts as stalled.
+        shards: The replay shards, or their number if each has its own server.
+        held_out_every: One in this many iterations is used for validation; with 0, none.
+        open_deadline_s: Timeout for opening the stream.
+        describe_producer: Returns the producer's status, for error messages.
+        secondary_streams: The streams to join with the main stream.
+        foreign: Whether the writer was started outside this run.
+        ordered: The stages from the time window on, if the chain has one.
+        stores_frames: Whether large arrays go to the object store; see `packing`.
+        sample_bytes: The size of a sample, if the chain determines it.
+        repeated_arrays: How many arrays need a slot of their own; see `packing`.
+        check: Holds the iterations to the model's contract.
+        has_spectra: Whether samples have radiation, which is summed between two outputs.
+        backlog: Whether more small outputs than the prefetch limit may wait for replay.
+
+    Attributes:
+        readers: The state of each transform actor, by name.
+        contact: The connection details of the stream, once they are known.
+        refusal: Why the last attempt to open the stream failed, or "".
+        handshake_failure: Why the writer may have hung or died before its first iteration, or "".
+    """
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        *,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+        transforms: TransformsConfig,
+        assignment: Assignment,
+        live: bool,
+        silence_s: float,
+        shards: int | ShardGroups,
+        held_out_every: int,
+        open_deadline_s: float,
+        describe_producer: Callable[[], str],
+        secondary_streams: Sequence[SecondaryStream] = (),
+        foreign: bool = False,
+        ordered: OrderedStages | None = None,
+        stores_frames: bool = False,
+        sample_bytes: int | None = None,
+        repeated_arrays: int = 0,
+        check: ContractCheck | None = None,
+        has_spectra: bool = False,
+        backlog: bool = False,
+    ) -> None:
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
+        self._ledger = driver.ledger
+        self._driver = driver
+        self._journal = driver.journal
+        self._start = start
+        self._names = [f"transform-{i}" for i in range(transforms.count)]
+        self._live = live
+        self._last_skipped = ""  # why
+        self._can_reread = foreign and not live and not secondary_streams
+        self._timeout_s = transforms.timeout_s
+        self._open_deadline_s = open_deadline_s
+        self._describe_producer = describe_producer
+        groups = ShardGroups.of(shards)
+        self._known_pieces: dict[str, Source] = {}  # see `packing.unpack`
+        self.readers: dict[str, ReaderState] = {}
+        self.in_flight = InFlight(
+            driver.ledger,
+            driver.journal,
+            assignment=assignment,
+            transforms=transforms,
+            shards=groups,
+            held_out_every=held_out_every,
+            foreign=foreign,
+            joins_streams=bool(secondary_streams),
+            ordered=ordered,
+            mover=FrameMover(driver, groups) if stores_frames else None,
+            sample_bytes=sample_bytes,
+            repeated_arrays=repeated_arrays,
+            check=check,
+            has_spectra=has_spectra,
+        )
+        self._leases = Leases(
+            self.in_flight,
+            assignment,
+            prefetch=transforms.prefetch,
+            backlog=backlog,
+            timeout_s=min(transforms.timeout_s, silence_s),
+        )
+        self.stream_join = StreamJoin(
+            driver,
+            self.in_flight,
+            secondary_streams,
+            timeout_s=transforms.timeout_s,
+            open_deadline_s=open_deadline_s,
+            main_is_live=live,
+        )
+        self.status = StreamStatus(driver.journal, silence_s=silence_s, foreign=foreign)
+        self.contact: Contact | None = None
+        self.refusal = ""
+        self.handshake_failure = ""
+        self._producer_absent = False
+        self._warned: set[str] = set()
+
+    @property
+    def ready(self) -> deque[InFlightIteration]:
+        """The iterations whose samples can enter replay, oldest first."""
+        return self.in_flight.ready
+
+    @property
+    def iterations(self) -> int:
+        """The number of iterations that were assigned since the run started or resumed."""
+        return self.in_flight.iterations
+
+    @property
+    def stream(self) -> str:
+        """The name of the current stream."""
+        return self.in_flight.stream
+
+    # ------------------------------------------------------------ the stream
+
+    def begin_stream(self, stream: str) -> None:
+        """Switch to a new stream, and start any missing actors.
+
+        They open it after `set_contact`. Pending results from the old stream are discarded, so that
+        a late end-of-stream cannot end the new one.
+        """
+        self.contact = None
+        self.refusal = ""
+        self.status.begin(stream)
+        self._producer_absent = self.iterations > 0
+        self.in_flight.begin(stream)
+        self.stream_join.note_main_contact(None)
+        self.stream_join.begin()
+        for reader in self.readers.values():
+            reader.reset()  # all first, or `lose` would apply old states to the new stream
+        for reader in list(self.readers.values()):
+            if reader.call is None or reader.node.pid is None:  # idle, or being started
+                continue
+            if self._silent_s(reader) > STUCK_S:
+                why = f"it hung in '{reader.call.method}' when its stream was lost"
+                self.lose(reader, NodeLost(why))
+                continue
+            self._dispatcher.forget(reader.call)
+            reader.call = None
+        for name in self._names:
+            if name not in self.readers:
+                self._spawn(name)
+        self.handshake_failure = ""
+
+    def set_contact(self, contact: Contact) -> None:
+        """Set the connection details of the stream."""
+        self.contact = contact
+        self.stream_join.note_main_contact(contact)
+        self.refusal = ""
+        for reader in self.readers.values():
+            reader.retry_at = 0.0
+
+    def opened(self) -> bool:
+        """Return whether any actor has opened the current stream."""
+        return any(reader.opened for reader in self.readers.values())
+
+    def opening(self) -> bool:
+        """Return whether actors are opening the stream, or starting although it can be reached."""
+        methods = ("open",) if self.contact is None else ("open", "start")
+        return any(reader.is_calling(*methods) for reader in self.readers.values())
+
+    def waiting_for(self) -> str:
+        """Describe what a stalled stream waits for, or return ""."""
+        lagging = self.stream_join.lagging()
+        if not self.status.stalled_s():
+            return lagging
+        secondary = self.stream_join.missing() or lagging
+        why = secondary or "the simulation's next output has not arrived"
+        return f"the stream is stalled: {why}"
+
+    def producer_absent(self) -> bool:
+        """Return whether the producer was lost and has sent nothing since."""
+        return self._producer_absent
+
+    def give_up(self, state: StreamState = StreamState.PRODUCER_LOST) -> None:
+        """Declare the stream over although its readers have not reported that."""
+        for reader in self.readers.values():
+            self.in_flight.lose_skipped(reader.name, None)
+            reader.state = state
+            reader.held = None
+        self.status.set_state(state, self._newest_seen())
+
+    def leave(self) -> dict[str, ActorFuture]:
+        """Disconnect every actor, discarding pending results. Return the close calls by name."""
+        calls = readers.disconnect_all(self.readers.values(), self._executor, self._dispatcher)
+        return calls | self.stream_join.leave()
+
+    def over(self) -> bool:
+        """Return whether the stream has ended or broken and no iteration is in flight."""
+        return self.status.over() and not len(self.in_flight)
+
+    def _nothing_left(self) -> bool:
+        """Return whether the producer has exited and its unread data is gone with it."""
+        return self._live and self.status.producer_state in OVER
+
+    def _update_status(self) -> None:
+        """End the stream if all connected readers have seen it end, and no other has boxes."""
+        states = {
+            reader.state
+            for reader in self.readers.values()
+            if reader.opened or self.in_flight.waits_for(reader.name)
+        }
+        if not self.readers and self._nothing_left():
+            states = {self.status.producer_state}  # no reader was left to observe it
+        self.status.check_end(states, self._newest_seen())
+
+    def _newest_seen(self) -> int:
+        """Return the number of the newest iteration that any reader has seen, or -1."""
+        seen = [(reader.position, reader.last_iteration) for reader in self.readers.values()]
+        return max(seen)[1] if seen else -1
+
+    # ------------------------------------------------------------ giving work to the actors
+
+    def turn(self) -> None:
+        """Give work to idle actors, as far as the prefetch limit allows."""
+        self.in_flight.turn()
+        for reader in self.readers.values():
+            if self.contact is not None and reader.may_open():
+                self._open(reader, self.contact)
+        everyone = self.readers.values()
+        if self.stream_join.streams:
+            empty = self.contact is None or readers.all_idle(everyone, live=self._live)
+            self.stream_join.turn(empty=empty, over=self.status.over())
+        is_starting = not (self.in_flight.begun or self.refusal)
+        if is_starting and readers.awaiting_readers(everyone, live=self._live):
+            return  # assign the first iteration only when all readers have connected
+        self._dispatch_reads()
+        unoccupied = [r for r in self.readers.values() if r.call is None and r.held is None]
+        shared = self._shared_lease() if unoccupied else None
+        # An iteration that a reader holds may be waiting for all leases to end.
+        is_holding = any(reader.held is not None for reader in self.readers.values())
+        for reader in unoccupied:
+            if shared is None or reader.position < shared.since:
+                if reader.opened:
+                    self._give_work(reader)
+            elif not is_holding and (length := self._leases.length_for(reader, shared)):
+                self._grant(reader, replace(shared, length=length))
+
+    def _shared_lease(self) -> Lease | None:
+        if self._nothing_left():  # the supervisor waits for all calls to end
+            return None
+        return self._leases.shared(self.readers)
+
+    def _open(self, reader: ReaderState, contact: Contact) -> None:
+        late = self._live and self.in_flight.begun
+        reader.note_connecting(directly=self._live and not late)
+        self._call(reader, self._on_opened, "open", self.stream, replace(contact, late=late))
+
+    def _give_work(self, reader: ReaderState) -> None:
+        """Make the next call to a connected reader that is idle and holds no iteration."""
+        joined = self.stream_join.oldest_joined(reader.name)
+        if joined is not None:
+            self._transform_copied(reader, joined)
+            return
+        if reader.leaving and not self._may_get_boxes(reader):
+            self._retire(reader)
+            return
+        is_sole = len(self.readers) == 1 and reader.is_steady()
+        if is_sole and (lease := self._leases.of_sole_reader(reader)):
+            self._grant(reader, lease)
+            return
+        if reader.state is None and self.stream_join.may_poll(reader):
+            self._call(reader, self._on_polled, "poll", wait_s=self.stream_join.poll_wait_s())
+
+    def _may_get_boxes(self, reader: ReaderState) -> bool:
+        """Return whether a reader has pending boxes, or other readers leave some to it."""
+        leases = readers.pending_leases(self.readers.values())
+        return self.in_flight.waits_for(reader.name) or any(reader.name in x.hosts for x in leases)
+
+    def _dispatch_reads(self) -> None:
+        """Send the actors that hold an iteration their boxes, assigning it first if it is new."""
+        holding = [reader for reader in self.readers.values() if reader.held is not None]
+        for reader in sorted(holding, key=lambda reader: reader.position):
+            info = reader.held
+            assert info is not None
+            repeated = self.in_flight.order.is_repeat(reader.position)
+            if not repeated and self.in_flight.is_new(info.number):
+                if not readers.can_assign(reader, self.readers.values()):
+                    continue
+                eligible = readers.eligible_readers(reader.position, self.readers.values())
+                leases = readers.pending_leases(self.readers.values())
+                if any(lease.hosts != eligible for lease in leases):
+                    continue  # their readers may have divided it differently
+                self.in_flight.assign(info, eligible)
+                self.stream_join.drop_unmatched()  # before their boxes are read
+                self._producer_absent = False
+            self._read(reader, info, repeated=repeated)
+
+    def _read(self, reader: ReaderState, info: IterationInfo, *, repeated: bool) -> None:
+        """Have a reader read its boxes of the iteration that it holds, and release it."""
+        hosts = {name: other.host for name, other in self.readers.items()}
+        request = self.in_flight.request_for(info, reader.name, hosts)
+        if repeated:
+            request.boxes = []
+        reader.held = None
+        reader.note_in_sync()
+        if self.stream_join.streams:
+            pending = [iteration.number for iteration in self.in_flight.pending()]
+            self._call(reader, self._on_copied, "copy_boxes", info.number, request.boxes, pending)
+            return
+        may_poll = self.stream_join.may_poll(reader)
+        shared = self._shared_lease()
+        shares_next = shared is not None and reader.position >= shared.since
+        request.poll_next = may_poll and not (shares_next or reader.is_sole_reader(self.readers))
+        self._call(reader, self._on_transformed, "transform", request, payloads=request.payloads)
+
+    def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
+        request = iteration.request_for(reader.name, self.in_flight.groups)
+        request.boxes = ()  # the reader has them
+        self._call(
+            reader,
+            self._on_transformed,
+            "transform_copied",
+            request,
+            ConcatRefs(iteration.secondary_frames_for(reader.name)),
+            payloads=request.payloads,
+        )
+
+    def _grant(self, reader: ReaderState, lease: Lease) -> None:
+        """Let a reader process iterations that are as large as the last."""
+        options: dict[str, Any] = {"arguments": (lease.slots,)} if lease.slots else {}
+        if lease.share is not None:
+            options = {"arguments": (lease.slots, lease.share), "patient": True}
+        call = self._executor.gather(
+            reader.node,
+            "poll_and_transform",
+            most=lease.length,
+            payloads=lease.lists + lease.slots,
+            wait_s=lease.wait_s,
+            **options,
+        )
+        reader.last_lease = lease
+        self._expect(reader, self._on_gathered, call)
+
+    def _call(
+        self,
+        reader: ReaderState,
+        handler: Handler,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
+        if method != "poll":
+            reader.empty = False
+        call = self._executor.call(
+            reader.node, method, *arguments, payloads=payloads, wait_s=wait_s
+        )
+        self._expect(reader, handler, call)
+
+    def _expect(self, reader: ReaderState, handler: Handler, call: ActorFuture) -> None:
+        reader.call = self._dispatcher.expect(
+            call, partial(handler, reader), partial(self._on_failed, reader, call)
+        )
+
+    # ------------------------------------------------------------ results
+
+    def _on_started(self, reader: ReaderState, process: ProcessInfo) -> None:
+        self._driver.started(reader.node, process)
+        reader.host = process.host
+        reader.call = None
+
+    def _on_opened(self, reader: ReaderState, _: object) -> None:
+        reader.call = None
+        reader.note_opened()
+
+    def _on_polled(
+        self, reader: ReaderState, polled: PollResult | None, payloads: tuple[Any, ...] = ()
+    ) -> None:
+        reader.call = None
+        reader.empty = polled is None or polled.iteration is None
+        if polled is None:
+            return
+        self._log_warnings(reader, polled.warnings)
+        self._ledger.reader_counted(self.stream, polled.boxes_seen)
+        info = polled.iteration
+        if info is None:
+            self._on_state_change(reader, polled.state)
+            return
+        self.in_flight.idle_s += polled.idle_s
+        self._advance(reader, info)
+        self.status.note_output(reader.position, waited_s=polled.idle_s)
+        if polled.transformed is None:
+            reader.held = info
+            reader.held_at = time.monotonic()
+            self._dispatch_reads()
+            return
+        pack = self._unpack(polled.transformed, payloads)
+        if self.in_flight.order.is_repeat(reader.position):
+            return
+        if self.in_flight.is_new(info.number):
+            self._assign_leased(reader, info)
+        self.in_flight.record_transformed(reader.name, polled.transformed, pack)
+
+    def _assign_leased(self, reader: ReaderState, info: IterationInfo) -> None:
+        """Record the assignment that a reader has followed, and count what others cannot read."""
+        lease = reader.last_lease
+        assert lease is not None
+        self.in_flight.assign(info, lease.hosts)
+        for name in lease.hosts:
+            other = self.readers.get(name)
+            if other is None or name in lease.lost:
+                self.in_flight.give_up(name, info.number, lease.lost.get(name, SKIPPED))
+                continue
+            has_passed = other.state is not None or other.position > reader.position
+            if has_passed and other is not reader:
+                self.in_flight.give_up(name, info.number, SKIPPED)
+
+    def _advance(self, reader: ReaderState, info: IterationInfo) -> None:
+        """Record that a reader has reached an iteration."""
+        self.status.note_progress()
+        if self.status.state is not StreamState.RUNNING:
+            self.status.set_state(StreamState.RUNNING, self._newest_seen())
+        reader.position = self.in_flight.arrived(info)
+        self.in_flight.lose_skipped(reader.name, reader.position)
+        reader.last_iteration = info.number
+        reader.unreadable = 0
+
+    def _on_state_change(self, reader: ReaderState, state: StreamState) -> None:
+        if state is StreamState.STALLED:
+            self.status.note_silence(self._newest_seen())
+        elif state is not StreamState.RUNNING:
+            reader.state = state
+            self.in_flight.lose_skipped(reader.name, None)
+            self._dispatch_reads()
+            self._update_status()
+
+    def _on_gathered(self, reader: ReaderState, results: Sequence[PollResult] | None) -> None:
+        """Handle, in order, the iterations that a reader processed under one lease."""
+        assert reader.call is not None
+        if not results:
+            self._on_polled(reader, None)
+            return
+        for polled, payloads in zip(results, reader.call.payloads, strict=False):
+            self._on_polled(reader, polled, payloads)
+            if polled.iteration is not None and polled.transformed is None:
+                return  # it holds this iteration, which any further results repeat
+
+    def _on_copied(self, reader: ReaderState, result: ReadResult) -> None:
+        reader.call = None
+        self.status.note_progress()
+        readers.log_survey(self._journal, result)
+        self.in_flight.record_copied(reader.name, result)
+
+    def _on_transformed(self, reader: ReaderState, result: TransformResult) -> None:
+        assert reader.call is not None
+        payloads = reader.call.payloads
+        reader.call = None
+        self.status.note_progress()
+        self.in_flight.record_transformed(reader.name, result, self._unpack(result, payloads))
+        if result.polled:
+            self._on_polled(reader, result.next_poll)
+
+    def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> Pack:
+        """Journal the events of a result, and return its packs of samples."""
+        readers.log_survey(self._journal, result)
+        return packing.unpack(self._executor, result, payloads, known=self._known_pieces)
+
+    def _log_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
+        """Repeat each warning of an actor once, because its own log does not reach the screen."""
+        for warning in warnings:
+            if warning not in self._warned and reader.node.pid != os.getpid():
+                self._warned.add(warning)
+                log.warning("%s", warning)
+
+    # ------------------------------------------------------------ membership
+
+    def admit(self, name: str) -> None:
+        """Add an actor. On a running stream it receives boxes once it is in sync."""
+        reader = self._spawn(name)
+        reader.joined_late = self.in_flight.begun
+
+    def dismiss(self, name: str) -> None:
+        """Remove an actor after it has processed its assigned boxes, so that no data is lost.
+
+        It receives no further boxes unless it is the only reader.
+        """
+        self.readers[name].leaving = True
+
+    def _spawn(self, name: str) -> ReaderState:
+        node, call = self._start(name)
+        reader = ReaderState(name=name, node=node)
+        self.readers[name] = reader
+        self._expect(reader, self._on_started, call)
+        return reader
+
+    def _retire(self, reader: ReaderState) -> None:
+        """Disconnect and stop a dismissed actor that has finished its boxes."""
+        del self.readers[reader.name]
+        self._journal.write("transform/leave", node=reader.name)
+        readers.retire_reader(reader, self._executor, self._dispatcher, within_s=self._timeout_s)
+
+    def _kill(self, reader: ReaderState, error: BillowError | None = None) -> None:
+        del self.readers[reader.name]
+        self._dispatcher.forget(reader.call)
+        if error is None:
+            self._executor.kill(reader.node)
+        else:
+            self._driver.lost(reader.node, error, counts=False)
+
+    # ------------------------------------------------------------ faults
+
+    def watch(self) -> None:
+        """Notice a stall, and kill unresponsive actors, which would stall the simulation."""
+        self.stream_join.watch()
+        requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
+        self.status.check_stall(
+            asked=requesting,
+            last_iteration=self._newest_seen(),
+            may_be_slow=self.stream_join.connected(),
+        )
+        for reader in list(self.readers.values()):
+            if reader.call is None:
+                continue
+            if self._nothing_left() and not reader.opened:
+                self._kill(reader)  # it started after the stream was gone
+                self._update_status()
+                continue
+            if reader.call.method == "open" and self.in_flight.begun:
+                continue  # the writer admits it at its next step, which may take any time
+            limit_s = self._timeout_s + readers.extra_time_s(reader.call, self._open_deadline_s)
+            if self._silent_s(reader) > limit_s:
+                self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
+
+    def _silent_s(self, reader: ReaderState) -> float:
+        """Return how long a reader's call has taken, apart from any wait that its lease allows."""
+        allowed_s = reader.lease.wait_s if reader.lease else 0.0
+        return self._dispatcher.silent_s(reader.call) - allowed_s
+
+    def lose(self, reader: ReaderState, error: BillowError) -> None:
+        """Replace a failed actor, and reassign the boxes that other readers can still reach."""
+        if self.readers.get(reader.name) is not reader:
+            return  # already replaced
+        self._kill(reader, error)
+        if reader.handshaking and not self.in_flight.begun:
+            self.handshake_failure = (
+                f"{reader.name} died while connecting, which can crash the writer"
+            )
+        is_replaced = not (self.status.over() or self._nothing_left() or reader.leaving)
+        rereads = is_replaced and self._can_reread
+        if not rereads:
+            for lease in readers.pending_leases(self.readers.values()):
+                lease.lost.setdefault(reader.name, str(error))
+        candidates = readers.takeover_candidates(self.readers.values())
+        self.in_flight.reassign(
+            reader.name,
+            str(error),
+            positions={name: other.position for name, other in candidates.items()},
+            hosts={name: other.host for name, other in candidates.items()},
+            rereads=rereads,
+        )
+        self._driver.restarts.note(reader.name, str(error))
+        if is_replaced:
+            self.admit(reader.name)
+        self._dispatch_reads()  # iterations that others hold may have been waiting for it
+        self._update_status()
+
+    def _on_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+        """Handle a failed call: either the actor died or it could not read the stream."""
+        reader.call = None
+        if call.method == "open":
+            self._on_open_failed(reader, call, error)
+        elif call.method in ("poll", "poll_and_transform") and isinstance(error, DataError):
+            self._skip_unreadable(reader, error)
+        else:
+            self._replace_or_raise(reader, error)
+
+    def _on_open_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+        final_state = self.status.producer_state or self.status.state
+        if final_state in OVER and self.opened():  # it reconnected after the stream was over
+            reader.state = final_state
+            reader.note_opened()
+            self.in_flight.lose_skipped(reader.name, None)
+            self._update_status()
+            return
+        if isinstance(error, StreamBroken):  # the contact is stale, or the writer was just lost
+            self.refusal = str(error)
+            refused_s = reader.note_refusal()
+            if self.opened() and refused_s > self._open_deadline_s:
+                self._replace_or_raise(reader, error)
+            return
+        overdue = time.monotonic() - call.made_at > self._open_deadline_s
+        hung = isinstance(error, StreamTimeout) or (overdue and isinstance(error, NodeLost))
+        if hung and self._live and not self.iterations:
+            raise StreamTimeout(  # a replacement would hang too
+                f"Stream '{self.stream}': {reader.name} tried to connect, but "
+                f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "
+                f"{self._describe_producer()}."
+            )
+        self._replace_or_raise(reader, error)
+
+    def _skip_unreadable(self, reader: ReaderState, error: DataError) -> None:
+        if not isinstance(error, IterationSkipped):
+            reader.unreadable += 1
+        reader.unreadable_total += 1
+        reader.empty = False  # or it would pause after each, and never catch up
+        order = self.in_flight.order
+        is_new = reader.unreadable_total > order.unreadable_count  # to all readers
+        if is_new and str(error) != self._last_skipped:
+            self._last_skipped = str(error)
+            log.warning("Skipping an output: %s", error)
+        order.unreadable(reader.unreadable_total)
+        readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
+
+    def _replace_or_raise(self, reader: ReaderState, error: BillowError) -> None:
+        """Replace an actor, unless any other would fail too: by the config, or from the start."""
+        if isinstance(error, ConfigError) or not (self.iterations or isinstance(error, NodeLost)):
+            raise error
+        self.lose(reader, error)

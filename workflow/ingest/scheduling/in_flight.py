@@ -1,0 +1,697 @@
+"""Track iterations from their assignment to readers until their samples are ready.
+
+    assign ─▶ record_transformed ─▶ contract ─▶ time window ─▶ move stored frames ─▶ ready
+
+A box is pending until one of its readers returns a result. If no such reader is left, it is counted
+as lost, with the reason. Iterations without pending boxes are released oldest first, so the order
+of samples does not depend on the speed of the readers.
+
+With secondary streams, readers first copy their boxes, and compute samples once the records of all
+streams are available. See `stream_join`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from itertools import pairwise, takewhile
+from operator import attrgetter
+from typing import Any
+
+from workflow.config.schema import TransformsConfig
+from workflow.contract import DataContract
+from workflow.contract.ranges import widened
+from workflow.errors import ConfigError
+from workflow.ingest import assignments, partition
+from workflow.ingest.actors import packing
+from workflow.ingest.actors.transform_actor import BY_CHOICE
+from workflow.ingest.contracts import ContractCheck
+from workflow.ingest.messages import (
+    IterationInfo,
+    Pack,
+    ReadResult,
+    TransformRequest,
+    TransformResult,
+)
+from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.ingest.scheduling.mover import FrameMover, Moves
+from workflow.ingest.scheduling.ordered import OrderedStages
+from workflow.ingest.scheduling.outcomes import BY_STREAM_JOIN, OutcomeLog
+from workflow.ingest.scheduling.reconcile import ArrivalOrder, stream_generation
+from workflow.ingest.scheduling.window_jobs import OrderedResult
+from workflow.protocols import Assignment
+from workflow.state.box_sets import BoxSet
+from workflow.state.journal import Journal
+from workflow.state.ledger import ByteCounts, Ledger
+from workflow.types import Array, Box, Dropped, Key
+from workflow.utils.progressions import Progressions
+
+log = logging.getLogger(__name__)
+
+PARTIAL = "the first spectrum after a restart may cover too few steps"
+OVER_LIMIT = "beyond transforms.boxes_per_actor"
+DUPLICATED = "discarded with a result that duplicated another reader's boxes"
+SKIPPED = "the stream skipped it"
+
+SHARED_CALL_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
+FINGERPRINTS = 1000  # that are kept; more than the iterations that wait for replay
+
+Hosts = Mapping[str, str | None]  # reader -> its machine
+
+
+@dataclass(kw_only=True)
+class SteadyDeal:
+    """The latest iterations, as far as they were all assigned to the same readers.
+
+    Attributes:
+        hosts: Those of the readers.
+        since: The position of the first iteration.
+        until: That of the last.
+        largest_share: Of the boxes of the last iteration that has any, for one reader.
+        lists: The most replay servers that one request had samples for.
+    """
+
+    hosts: Hosts
+    since: int
+    until: int
+    largest_share: Fraction = Fraction(1)
+    lists: int = 1
+
+
+class InFlight:
+    """Assigns boxes, records their results, and queues finished iterations in `ready`.
+
+    Args:
+        ledger: Receives the outcome of each box.
+        journal: The run's journal.
+        assignment: Assigns the boxes of an iteration to the readers.
+        transforms: The prefetch limit, and the limit of boxes per actor.
+        shards: The replay shards, or their number if each has its own server.
+        held_out_every: One in this many iterations is used for validation; with 0, none.
+        foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
+        joins_streams: Whether boxes need records from secondary streams.
+        ordered: The stages from the time window on, if the chain has one.
+        mover: Takes large arrays to their replay shards' nodes. Without it, none are stored.
+        sample_bytes: The size of a sample, if the chain determines it.
+        repeated_arrays: How many arrays need a slot of their own; see `packing`.
+        check: Holds the iterations to the model's contract.
+        has_spectra: Whether samples have radiation, which is summed between two outputs.
+
+    Attributes:
+        groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
+        ready: The finished iterations, oldest first, until replay takes them.
+        begun: Whether any iteration of the current stream was assigned.
+        newest: The number of the last one that was, or -1.
+        records: The records of that iteration.
+        iterations: How many were assigned since the run started or resumed.
+        earlier: How many were before it resumed.
+        usual_slots: The slots for the latest iteration that had usable records; see `packing`.
+        steady_deal: None before the first assignment, and after boxes were reassigned.
+        read_s: Time that the actors spent reading, summed over them.
+        compute_s: Time spent in transforms.
+        idle_s: Time for which the actors found no iteration.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        journal: Journal,
+        *,
+        assignment: Assignment,
+        transforms: TransformsConfig,
+        shards: int | partition.ShardGroups,
+        held_out_every: int,
+        foreign: bool = False,
+        joins_streams: bool = False,
+        ordered: OrderedStages | None = None,
+        mover: FrameMover | None = None,
+        sample_bytes: int | None = None,
+        repeated_arrays: int = 0,
+        check: ContractCheck | None = None,
+        has_spectra: bool = False,
+    ) -> None:
+        self._ledger = ledger
+        self._journal = journal
+        self._assignment = assignment
+        self._dealer = assignments.Dealer(assignment)
+        self._boxes_per_actor = transforms.boxes_per_actor
+        self._prefetch = transforms.prefetch
+        servers = partition.ShardGroups.of(shards)
+        self.groups = servers if ordered is None else ordered.holders
+        self.shards = servers.shards
+        self._held_out = partition.HeldOutSelector(held_out_every)
+        self._foreign = foreign
+        self.joins_streams = joins_streams
+        self.ordered = ordered
+        self._mover = mover
+        self._sample_bytes = sample_bytes
+        self._repeated_arrays = repeated_arrays
+        self._check = check or ContractCheck(())
+        self._ranges = self._check.contract.ranges
+        self._has_spectra = has_spectra
+        self._has_compared = False
+        self._resumed = False
+
+        self.outcomes = OutcomeLog(ledger, journal)
+        self._pending: dict[int, InFlightIteration] = {}
+        self.ready: deque[InFlightIteration] = deque()
+        self.records: tuple[str, ...] = ()
+        self.iterations = 0
+        self.earlier = 0
+        self.usual_slots: int | None = None
+        self._stored_bytes = 0  # that the latest iteration had in slots, at most
+        self._kept_bytes = 0  # in the samples of the latest finished one
+        self.read_s = 0.0
+        self.compute_s = 0.0
+        self.idle_s = 0.0
+        self._replayed: frozenset[int] = frozenset()  # shown to stateful stages after a resume
+        self._reset("")
+
+    # ------------------------------------------------------------ the stream
+
+    def begin(self, stream: str) -> None:
+        """Switch to a new stream."""
+        for key in self.order.unassigned():
+            self._ledger.produced(key)
+        self._reset(stream)
+
+    def _reset(self, stream: str) -> None:
+        self.stream = stream
+        self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
+        self.begun = False
+        # A simulation that restarts from a checkpoint has lost its sum since the last output.
+        self._next_is_partial = (
+            self._has_spectra and self._foreign and stream_generation(stream) > 1
+        )
+        self.newest = -1
+        self.steady_deal: SteadyDeal | None = None
+        self._assigned = Progressions()  # iteration numbers, including those before a resume
+        self._highest = -1  # of those
+        self._skip_until = -1  # a resumed run skips everything up to this iteration
+        self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
+        self._fingerprints: dict[int, tuple[int, int]] = {}  # of the latest, by iteration
+        self._to_repeat: list[int] = []  # the iteration, box and checksum that a resume reads again
+
+    def arrived(self, info: IterationInfo) -> int:
+        """Record an iteration that a reader found, and return its position in the stream."""
+        position = self.order.report(info)
+        if info.number <= self._skip_until:
+            self._assigned.add(info.number)
+        if info.number >= self._skip_until:
+            self._skip_until = -1  # lower numbers from now on are new iterations
+        return position
+
+    # ------------------------------------------------------------ queries
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    def get(self, number: int) -> InFlightIteration | None:
+        """Return the pending iteration with this number, or None."""
+        return self._pending.get(number)
+
+    def is_new(self, number: int) -> bool:
+        """Return whether an iteration has not been assigned yet."""
+        return number not in self._assigned
+
+    def pending(self) -> list[InFlightIteration]:
+        """Return the assigned but unfinished iterations, oldest first."""
+        return sorted(self._pending.values(), key=attrgetter("position"))
+
+    def waits_for(self, reader: str) -> bool:
+        """Return whether a reader has pending boxes."""
+        return any(reader in iteration.waiting for iteration in self._pending.values())
+
+    def has_boxes_after(self, reader: str, position: int) -> bool:
+        """Return whether a reader at this position must advance to reach its assigned boxes."""
+        return any(
+            reader in iteration.waiting and reader not in iteration.copied
+            for iteration in self._pending.values()
+            if iteration.position > position
+        )
+
+    def has_room(self, factor: int = 1) -> bool:
+        """Return whether this multiple of the prefetch limit allows reading another iteration."""
+        in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
+        return len(self.ready) + in_progress < factor * self._prefetch
+
+    def allows_leases(self) -> bool:
+        """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
+        takes_all_boxes = self._boxes_per_actor is None and not self.joins_streams
+        slots_are_known = self._mover is None or self.usual_slots is not None
+        return self.begun and takes_all_boxes and slots_are_known and not self._next_is_partial
+
+    @property
+    def result_bytes(self) -> int:
+        """The size of what the readers return for one iteration, going by the latest."""
+        return max(self._stored_bytes, self._kept_bytes)
+
+    def sole_reader_limit(self) -> int:
+        """Return how many iterations a sole reader may process without an assignment."""
+        if not self.allows_leases():
+            return 0
+        room = self._prefetch - len(self.ready) - len(self._pending)
+        return min(room, 1 + SHARED_CALL_BYTES // max(1, self._stored_bytes))
+
+    def unread(self) -> list[Key]:
+        """Return the boxes that readers have seen and that have no outcome yet."""
+        keys = []
+        for iteration in self.pending():
+            for boxes in iteration.waiting.values():
+                keys += [iteration.key(box) for box in boxes]
+        keys += [key for key in self.order.unassigned() if self.is_new(key.iteration)]
+        if self.ordered is not None:  # these frames have not left the time window
+            keys += [key for iteration in self.pending() for key in iteration.made]
+        return keys
+
+    # ------------------------------------------------------------ assignment
+
+    def assign(self, info: IterationInfo, readers: Hosts) -> InFlightIteration:
+        """Assign the boxes of a new iteration to readers, and return its record."""
+        boxes = info.boxes
+        iteration = InFlightIteration(
+            stream=self.stream,
+            number=info.number,
+            time_s=info.time_s,
+            records=info.records,
+            shards=partition.shards_of(self.stream, info.number, boxes, self.shards),
+            bytes=ByteCounts(offered=info.size_bytes),
+            position=self.order.report(info),
+            highest_before=self._highest,
+            member=info.member,
+        )
+        self._pending[info.number] = iteration
+        if self._mover is not None and boxes and (self.joins_streams or info.usable):
+            self.usual_slots = self._slots_for(info) + self._repeated_arrays
+            self._stored_bytes = info.size_bytes if self.usual_slots else 0
+            iteration.slots_per_box = self.usual_slots / len(boxes)
+        self.order.assigned(info.number)
+        self._assigned.add(info.number)
+        self.iterations += 1
+        self.begun = True
+        self.records = info.records
+        self.newest = info.number
+        self._highest = max(self._highest, info.number)
+        self._assign_boxes(iteration, boxes, readers)
+        self._note_deal(iteration, readers)
+        if info.usable and not self.joins_streams:
+            self._hold_out_or_drop(iteration)
+        self._journal.write(
+            "stream/iteration",
+            step=info.number,
+            value=len(boxes),
+            stream=self.stream,
+            time_s=iteration.time_s,
+            held_out=iteration.held_out,
+            deal={name: [box.index for box in own] for name, own in iteration.waiting.items()},
+        )
+        self.release_finished()  # an iteration without boxes has nothing to wait for
+        return iteration
+
+    def _note_deal(self, iteration: InFlightIteration, readers: Hosts) -> None:
+        position = iteration.position
+        if self.steady_deal is None or self.steady_deal.hosts != readers:
+            self.steady_deal = SteadyDeal(hosts=readers, since=position, until=position)
+        self.steady_deal.until = max(self.steady_deal.until, position)
+        if iteration.waiting:
+            most_boxes = max(map(len, iteration.waiting.values()))
+            self.steady_deal.largest_share = Fraction(most_boxes, len(iteration.shards))
+
+    def _slots_for(self, info: IterationInfo) -> int:
+        """Return the number of objects for the large arrays of a whole iteration."""
+        boxes = len(info.boxes)
+        if self.joins_streams:  # the size of the secondary records is not known yet
+            return boxes
+        size = boxes * self._sample_bytes if self._sample_bytes else info.size_bytes
+        return packing.slots_for(boxes, size)
+
+    def note_complete(self, iteration: InFlightIteration) -> None:
+        """Record that all secondary streams have supplied an iteration."""
+        self._hold_out_or_drop(iteration)
+        if not iteration.waiting:
+            self.release_finished()
+
+    def _hold_out_or_drop(self, iteration: InFlightIteration) -> None:
+        if not self._next_is_partial:
+            self.choose_held_out(iteration)
+            return
+        self._next_is_partial = False
+        log.warning("Dropping iteration %d of '%s': %s.", iteration.number, self.stream, PARTIAL)
+        self._discard(iteration, BY_CHOICE, PARTIAL)
+
+    def choose_held_out(self, iteration: InFlightIteration) -> None:
+        """Decide if an iteration is for validation. Call this once, if it will yield samples."""
+        iteration.held_out = self._held_out.choose(iteration.number, iteration.member)
+
+    def _assign_boxes(
+        self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
+    ) -> None:
+        """Add boxes to the readers' assignments; drop those over transforms.boxes_per_actor."""
+        by_reader = self._dealer.deal(boxes, readers, iteration=iteration.number)
+        limit = self._boxes_per_actor
+        for reader, assigned in by_reader.items():
+            earlier = iteration.waiting.get(reader, ())
+            added = assigned if limit is None else assigned[: max(0, limit - len(earlier))]
+            if added:
+                iteration.waiting[reader] = sorted([*earlier, *added], key=attrgetter("index"))
+        if limit is None:
+            return
+        kept = {box.index for own in iteration.waiting.values() for box in own}
+        excess = sorted((box for box in boxes if box.index not in kept), key=attrgetter("index"))
+        iteration.ended.update(box.index for box in excess)
+        self.outcomes.discarded(
+            [Dropped(key=iteration.key(box), by=BY_CHOICE, reason=OVER_LIMIT) for box in excess]
+        )
+
+    def request_for(self, info: IterationInfo, reader: str, readers: Hosts) -> TransformRequest:
+        """Return what a reader is to do with the iteration that it holds."""
+        iteration = self._pending.get(info.number)
+        if iteration is not None:
+            request = iteration.request_for(reader, self.groups)
+            if self.steady_deal is not None:
+                self.steady_deal.lists = max(self.steady_deal.lists, len(request.groups))
+            return request
+        if info.number not in self._replayed or self.joins_streams:
+            again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
+            return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
+        # Stateful stages see it again. Its samples are discarded, so they need no shard or moments.
+        by_reader = self._assignment.deal(info.boxes, readers, iteration=info.number)
+        boxes = by_reader.get(reader, ())[: self._boxes_per_actor]
+        return TransformRequest(iteration=info.number, boxes=boxes, shards={}, held_out=True)
+
+    # ------------------------------------------------------------ results
+
+    def record_copied(self, reader: str, result: ReadResult) -> None:
+        """Record that a reader has copied its boxes of an iteration from the stream."""
+        self.read_s += result.read_s
+        moved = ByteCounts(read=result.read_bytes)
+        iteration = self._pending.get(result.iteration)
+        if iteration is not None and reader in iteration.waiting:
+            iteration.copied.add(reader)
+            iteration.bytes += moved
+        elif moved.read:
+            self.outcomes.count_bytes(moved, result.iteration, self.stream)
+
+    def record_transformed(self, reader: str, result: TransformResult, pack: Pack) -> None:
+        """Record a reader's results. For a box with several readers, the first result is used.
+
+        Args:
+            reader: The reader that the boxes were assigned to.
+            result: What became of them.
+            pack: Their samples, as returned by `packing.unpack`.
+        """
+        self.read_s += result.read_s
+        self.compute_s += result.compute_s
+        iteration = self._pending.get(result.iteration)
+        if iteration is None or reader not in iteration.waiting:
+            self._check_repeated(result)
+            return
+        if result.fingerprint and not (iteration.member or self.joins_streams):
+            known = self._fingerprints.get(iteration.number, result.fingerprint)
+            self._fingerprints[iteration.number] = min(known, result.fingerprint)
+        iteration.bytes += ByteCounts(read=result.read_bytes)
+
+        # A pack cannot be split, so one sample that another reader delivered rules out all of it.
+        made = result.made.boxes
+        if made and iteration.ended.isdisjoint(made):
+            iteration.ended.update(made)
+            keys = iteration.add_samples(result, pack)
+            iteration.description = result.description
+            iteration.parameters = result.parameters
+            if self.ordered is None:  # otherwise they are frames, which the window may still drop
+                self.outcomes.transformed(keys)
+
+        dropped = [item for item in result.dropped if item.key.box not in iteration.ended]
+        iteration.ended.update(item.key.box for item in dropped)
+        self.outcomes.dropped(dropped)
+
+        reasons = {key.box: why for key, why in result.lost}
+        for box in iteration.remove_reader(reader):
+            self._lose(iteration, [box], reader, reasons.get(box.index, DUPLICATED))
+        if not iteration.waiting:
+            self.release_finished()
+
+    def _check_repeated(self, result: TransformResult) -> None:
+        """Keep time windows from joining two simulations, if a resumed source has other values."""
+        if (
+            not result.fingerprint
+            or [result.iteration, result.fingerprint[0]] != self._to_repeat[:2]
+        ):
+            return
+        if result.fingerprint[1] != self._to_repeat[2]:
+            log.warning(
+                "The source does not repeat its outputs: iteration %d has other values than before "
+                "the resume. No time window spans the change, but static fields keep their earlier "
+                "values. A generator should draw its random numbers from its argument 'seed'.",
+                result.iteration,
+            )
+            if self.ordered is not None:
+                self.ordered.windows.forget_outputs()
+        self._to_repeat = []
+
+    # ------------------------------------------------------------ boxes without a result
+
+    def drop_unmatched(self, iteration: InFlightIteration, why: str) -> None:
+        """Drop the remaining boxes of an iteration that a secondary stream lacks."""
+        self._discard(iteration, BY_STREAM_JOIN, why)
+        self.release_finished()
+
+    def _discard(self, iteration: InFlightIteration, by: str, why: str) -> None:
+        assigned = {box.index for boxes in iteration.waiting.values() for box in boxes}
+        remaining = sorted(assigned - iteration.ended)
+        keys = [Key(iteration.stream, iteration.number, index) for index in remaining]
+        iteration.waiting.clear()
+        iteration.unmatched = True
+        self.outcomes.discarded([Dropped(key=key, by=by, reason=why) for key in keys])
+
+    def reassign(
+        self,
+        reader: str,
+        why: str,
+        positions: Mapping[str, int],
+        hosts: Hosts,
+        *,
+        rereads: bool = False,
+    ) -> None:
+        """Give a failed reader's boxes to readers that have not reached their iteration.
+
+        Args:
+            reader: The failed reader.
+            why: The reason to record for boxes that no other reader can reach.
+            positions: The position of each reader that may take over.
+            hosts: Their machines.
+            rereads: Whether a replacement of the same name starts at the first iteration. It gets
+                the remaining boxes, but only once, as they may be what crashes readers.
+        """
+        self.steady_deal = None
+        for iteration in self._pending.values():
+            boxes = iteration.remove_reader(reader)
+            behind = {
+                name: hosts[name]
+                for name, position in positions.items()
+                if position < iteration.position
+            }
+            if boxes and not behind and rereads and reader not in iteration.retried:
+                iteration.waiting[reader] = boxes
+                iteration.retried.add(reader)
+                continue
+            if not (boxes and behind):
+                self._lose(iteration, boxes, reader, why)
+                continue
+            self._assign_boxes(iteration, boxes, behind)
+            self._journal.write(
+                "stream/redeal",
+                step=iteration.number,
+                value=len(boxes),
+                boxes=[box.index for box in boxes],
+                stream=self.stream,
+                node=reader,
+                to=sorted(behind),
+            )
+        self.release_finished()
+
+    def lose_skipped(self, reader: str, position: int | None) -> None:
+        """Count a reader's unread boxes before a position as lost, or with None all of them."""
+        skipped = [
+            iteration
+            for iteration in self._pending.values()
+            if reader in iteration.waiting
+            and reader not in iteration.copied  # or it is waiting for secondary streams
+            and (position is None or iteration.position < position)
+        ]
+        for iteration in skipped:
+            self._lose(iteration, iteration.remove_reader(reader), reader, SKIPPED)
+        if skipped:
+            self.release_finished()
+
+    def give_up(self, reader: str, number: int, why: str) -> None:
+        """Count a reader's pending boxes of one iteration as lost."""
+        iteration = self._pending.get(number)
+        if iteration is not None:
+            self._lose(iteration, iteration.remove_reader(reader), reader, why)
+            self.release_finished()
+
+    def _lose(self, iteration: InFlightIteration, boxes: Iterable[Box], by: str, why: str) -> None:
+        for box in boxes:
+            iteration.ended.add(box.index)
+            self.outcomes.lost(iteration.key(box), by, why)
+
+    # ------------------------------------------------------------ finishing iterations
+
+    def release_finished(self) -> None:
+        """Move finished iterations to `ready`, oldest first."""
+        read = list(takewhile(lambda iteration: not iteration.waiting, self.pending()))
+        for i, iteration in enumerate(read):
+            self._complete(iteration, may_move=True)
+            if iteration.moves is None or iteration.moves.pending:
+                # The later ones must wait for it, but their calls can run meanwhile.
+                for previous, later in pairwise(read[i:]):
+                    self._complete(later, may_move=previous.moves is not None)
+                return
+            if iteration.windowed is not None:
+                self._record_windowed(iteration, iteration.windowed)
+            if iteration.parameters and iteration.made and not iteration.held_out:
+                self._ranges = widened(self._ranges, iteration.parameters)
+            del self._pending[iteration.number]
+            self._recent.append(iteration.number)
+            self._kept_bytes = iteration.bytes.kept
+            if len(self._fingerprints) > FINGERPRINTS:
+                del self._fingerprints[next(iter(self._fingerprints))]
+            self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)
+            if not iteration.unmatched:
+                self.ready.append(iteration)
+
+    def _complete(self, iteration: InFlightIteration, *, may_move: bool) -> None:
+        """Complete the samples of an iteration that was read, and then move their frames.
+
+        Moves start in stream order, so a shared frame has arrived when a later iteration is ready.
+        """
+        if iteration.description is not None:
+            self._compare(iteration, iteration.description)
+        packs = iteration.packs
+        if self.ordered is not None:
+            if iteration.windowed is None:
+                iteration.windowed = OrderedResult(iteration.frames(), self.release_finished)
+                self.ordered.add(iteration.windowed)
+            if not iteration.windowed.is_complete:
+                return
+            packs = iteration.windowed.packs
+        if not may_move or iteration.moves is not None:
+            return
+        if self._mover is None:
+            iteration.moves = Moves(self.release_finished)
+        else:
+            iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
+
+    def _compare(self, iteration: InFlightIteration, description: DataContract) -> None:
+        """Drop an iteration that does not fit the contract; raise if a resume begins with one."""
+        member = iteration.member
+        first = not member.step if member else not (self._has_compared or self._resumed)
+        if refusal := self._check.refusal(description, first=first):
+            if self._resumed and not (self._has_compared or member):
+                raise ConfigError(f"{refusal}. Resume with data like that of the training.")
+            keys = [*iteration.made]
+            self.outcomes.refused(keys, refusal, were_transformed=self.ordered is None)
+            iteration.replace_samples([], [])
+        self._has_compared = True
+        iteration.description = None
+
+    def turn(self) -> None:
+        """Send the window actors what has accumulated for them."""
+        if self.ordered is not None:
+            self.ordered.turn()
+
+    def _record_windowed(self, iteration: InFlightIteration, result: OrderedResult) -> None:
+        """Replace the prepared frames of an iteration with samples, and record their outcomes."""
+        frames = iteration.made
+        iteration.replace_samples(result.tables, result.packs)
+        self.outcomes.transformed(iteration.made)
+        self.outcomes.dropped(sorted(result.dropped, key=attrgetter("key")))
+        for key in frames - iteration.made - BoxSet(item.key for item in result.dropped):
+            self.outcomes.lost(key, "run", "its frame was lost with the host that read it")
+        iteration.bytes += ByteCounts(kept=result.kept_bytes)
+        self.compute_s += result.compute_s
+
+    # ------------------------------------------------------------ checkpoints
+
+    def position(self, inserted: Sequence[InFlightIteration] = ()) -> dict[str, Any]:
+        """Return the stream position of replay before the latest `inserted` iterations.
+
+        A resume rereads what follows.
+        """
+        finished = [*inserted, *self.ready]
+        ahead = [*finished, *self.pending()]  # of replay
+        stream = self.stream
+        after = self._highest
+        if ahead:
+            stream = ahead[0].stream
+            after = ahead[0].highest_before
+        to_reread = [iteration.number for iteration in ahead if iteration.stream == stream]
+        chosen = sum(iteration.held_out is not None and not iteration.member for iteration in ahead)
+        covered = [n for n in self._fingerprints if n <= after and n not in to_reread]
+        last = max(covered, default=None) if stream == self.stream else None
+        return {
+            "fingerprint": self._to_repeat if last is None else [last, *self._fingerprints[last]],
+            "stream": stream,
+            "after": after,
+            "ahead": to_reread,
+            "recent": [number for number in self._recent if number not in to_reread],
+            "iterations": self.earlier + self.iterations - len(ahead),
+            "held_out": self._held_out.state(ahead=chosen),
+            "bytes_ahead": vars(sum((iteration.bytes for iteration in finished), ByteCounts())),
+            "read_s": self.read_s,
+            "compute_s": self.compute_s,
+        }
+
+    def contract(self) -> DataContract:
+        """Return what is known of the data so far."""
+        contract = replace(self._check.contract, ranges=self._ranges)
+        return contract.including(self.ordered.windows.contract()) if self.ordered else contract
+
+    def windows_state(self) -> Callable[[], Mapping[str, Array]]:
+        """Return a function that gives the state of the time windows at the present `position`."""
+        if self.ordered is None:
+            return dict
+        ahead = [*self.ready, *self.pending()]
+        windowed = ahead[0].windowed if ahead else None
+        return (windowed and windowed.before) or self.ordered.state()
+
+    def resume(self, position: Mapping[str, Any], *, history: int) -> None:
+        """Continue after a saved position, once the ledger is restored.
+
+        Args:
+            position: A result of `position`.
+            history: Number of earlier iterations that stateful stages must see again.
+        """
+        keys = self._ledger.entries
+        self._held_out.known = Progressions({key.iteration for key in keys})
+        self.order.counts_before_join = not keys
+        self._resumed = True
+        if position["stream"] == self.stream:
+            self._to_repeat = position.get("fingerprint", [])  # absent from older checkpoints
+            self._highest = position["after"]
+            self._skip_until = position["after"]
+            in_ledger = {key.iteration for key in keys if key.stream == self.stream}
+            self._assigned = Progressions(in_ledger.union(position["recent"]))
+            self._recent.extend(position["recent"])
+            self._replayed = frozenset(list(self._recent)[-history:] if history else ())
+        self.earlier = position["iterations"]
+        if "held_out" in position:  # absent from older checkpoints
+            self._held_out.load_state(position["held_out"])
+        self.read_s = position["read_s"]
+        self.compute_s = position["compute_s"]
+
+    def start_other_windows(self, *, rereads: bool) -> None:
+        """After `resume`, prepare for time windows of another length.
+
+        Args:
+            rereads: Whether the source starts again from its first iteration.
+        """
+        self._held_out.thin()
+        if self.ordered is not None:
+            self.ordered.windows.forget_outputs()
+        if rereads:
+            self.earlier = 0

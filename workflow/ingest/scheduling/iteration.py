@@ -1,0 +1,143 @@
+"""The driver's record of one iteration, from its assignment until its samples enter replay."""
+
+from __future__ import annotations
+
+import math
+import time
+from bisect import bisect
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from workflow.contract import DataContract
+from workflow.ingest.messages import BoxLayout, Pack, TransformRequest, TransformResult
+from workflow.ingest.partition import ShardGroups
+from workflow.ingest.sample_table import SampleTable, boxes_in
+from workflow.ingest.scheduling.mover import Moves
+from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
+from workflow.state.box_sets import BoxSet
+from workflow.state.ledger import ByteCounts
+from workflow.types import Box, Key, Member
+from workflow.windows.division import Outline
+
+
+class SecondaryFrames(NamedTuple):
+    """The frames that a secondary stream supplied for the boxes of one reader."""
+
+    boxes: frozenset[int]  # their indices
+    reference: Any  # to the list of frames
+
+
+@dataclass
+class InFlightIteration:
+    """An iteration that the transform actors are processing.
+
+    Replay receives its `packs`, each of which comes from one call; see `packing`.
+    """
+
+    stream: str
+    number: int
+    time_s: float  # simulation time
+    records: tuple[str, ...]  # available in the main stream
+    shards: Mapping[int, int]  # box index -> replay shard
+    bytes: ByteCounts  # running totals
+    held_out: bool | None = None  # None until the secondary streams are matched
+    waiting: dict[str, Sequence[Box]] = field(default_factory=dict)  # reader -> its pending boxes
+    ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
+    packs: list[Pack] = field(default_factory=list)
+    first_keys: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
+    made: BoxSet = field(default_factory=BoxSet)  # the boxes that gave a sample
+    tables: list[SampleTable] = field(default_factory=list)  # of those samples
+    outlines: list[Outline | None] = field(default_factory=list)  # of each call's frames
+    copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
+    secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
+    assigned_at: float = field(default_factory=lambda: time.monotonic())
+    unmatched: bool = False  # missing from a secondary stream, so it yields no samples
+    position: int = 0  # in the stream
+    highest_before: int = -1  # highest iteration number that preceded it
+    member: Member | None = None
+    windowed: OrderedResult | None = None  # once its frames have entered the time windows
+    moves: Moves | None = None  # of its stored frames, once its samples are complete
+    slots_per_box: float = 0.0  # see `packing`
+    description: DataContract | None = None  # of its frames, until it has been compared
+    parameters: Mapping[str, float] | None = None
+    retried: set[str] = field(default_factory=set)  # readers whose replacement reads it again
+
+    def key(self, box: Box) -> Key:
+        """Return the ledger's key for one of its boxes."""
+        return Key(self.stream, self.number, box.index)
+
+    def has_unread_boxes(self) -> bool:
+        """Return whether a reader has yet to read or copy its boxes."""
+        return not self.waiting.keys() <= self.copied
+
+    def in_progress(self) -> bool:
+        """Return whether it is being read, or has been read and is not waiting for a stream."""
+        return self.has_unread_boxes() or self.windowed is not None or self.moves is not None
+
+    def request_for(self, reader: str, groups: ShardGroups) -> TransformRequest:
+        """Return the request for a reader's pending boxes, of which there may be none."""
+        boxes = self.waiting.get(reader, [])
+        return TransformRequest(
+            iteration=self.number,
+            boxes=BoxLayout(boxes),
+            shards=self.shards,
+            groups=groups.groups_for((box.index for box in boxes), self.shards) or [0],
+            held_out=bool(self.held_out),
+            slots=math.ceil(len(boxes) * self.slots_per_box),
+        )
+
+    def secondary_frames_for(self, reader: str) -> list[Any]:
+        """Return references to the secondary frames of a reader's boxes, even reassigned ones."""
+        references = []
+        for by_reader in self.secondary.values():
+            needed = {box.index for box in self.waiting[reader]}
+            for name in sorted(by_reader, key=lambda name: name != reader):  # its own first
+                boxes, reference = by_reader[name]
+                if needed & boxes:
+                    references.append(reference)
+                    needed -= boxes
+        return references
+
+    def add_samples(self, result: TransformResult, pack: Pack) -> BoxSet:
+        """Add the samples of one call, in an order that does not depend on the readers' speed.
+
+        Returns:
+            Their keys.
+        """
+        keys = BoxSet.of_iteration(self.stream, self.number, result.made.boxes)
+        self.made |= keys
+        self.tables.append(result.made)
+        self.outlines.append(result.outline)
+        first = Key(self.stream, self.number, result.made.boxes[0])
+        place = bisect(self.first_keys, first)
+        self.first_keys.insert(place, first)
+        self.packs.insert(place, pack)
+        self.bytes += ByteCounts(kept=result.kept_bytes)
+        return keys
+
+    def frames(self) -> PreparedFrames:
+        """Return what the readers have made, for a chain that has time windows."""
+        return PreparedFrames(
+            packs=self.packs,
+            boxes=boxes_in(self.tables),
+            outline=Outline.join(self.outlines),
+            shards=self.shards,
+            held_out=bool(self.held_out),
+        )
+
+    def replace_samples(self, tables: list[SampleTable], packs: list[Pack]) -> None:
+        """Put other samples, or none, in place of those that the readers have returned."""
+        self.made = BoxSet.of_iteration(self.stream, self.number, boxes_in(tables))
+        self.tables = tables
+        self.outlines = []
+        self.packs = packs
+
+    def remove_reader(self, reader: str) -> list[Box]:
+        """Remove a reader, and return its pending boxes that no other reader can deliver."""
+        left = [box for box in self.waiting.pop(reader, []) if box.index not in self.ended]
+        self.copied.discard(reader)
+        if not left:
+            return []
+        others = {box.index for boxes in self.waiting.values() for box in boxes}
+        return [box for box in left if box.index not in others]

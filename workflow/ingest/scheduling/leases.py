@@ -1,0 +1,103 @@
+"""Let readers take several iterations in one call, without waiting for an assignment.
+
+An assignment is a pure function of the boxes and the readers. While the readers stay the same, each
+can therefore compute its own boxes. A *lease* allows it that for a number of iterations, and the
+driver records them afterwards. Any change of the readers ends the leases, and iterations are
+assigned one by one until all readers are in sync again.
+
+On a live stream, a reader that fails loses its share of up to two leases, or of
+`transforms.prefetch` iterations if those are more. A lease is so short that the largest share of
+two is at most one iteration's boxes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from workflow.ingest import assignments
+from workflow.ingest.messages import Share
+from workflow.ingest.scheduling.in_flight import InFlight
+from workflow.ingest.scheduling.readers import POLL_WAIT_S, Lease, ReaderState
+from workflow.protocols import Assignment
+
+LONGEST = 16  # iterations, if there are several readers
+LEASE_BYTES = 2**24  # that one of them may return; larger outputs take longer than their calls
+WAIT_S_PER_READER, LONGEST_WAIT_S = 0.1, 2.0  # for the iterations of a lease to arrive
+
+
+class Leases:
+    """Decides whether readers get leases, and how long these are.
+
+    Args:
+        in_flight: The iterations of the stream.
+        assignment: The run's strategy. Only a built-in one is known to be pure.
+        prefetch: The number of iterations that may wait for replay.
+        backlog: Whether more may wait, so that there is room for two leases.
+        timeout_s: The shortest time after which silence counts as a fault.
+    """
+
+    def __init__(
+        self,
+        in_flight: InFlight,
+        assignment: Assignment,
+        *,
+        prefetch: int,
+        backlog: bool,
+        timeout_s: float,
+    ) -> None:
+        self._in_flight = in_flight
+        self._assignment = assignment
+        self._prefetch = prefetch
+        self._longest = LONGEST if backlog else min(LONGEST, prefetch // 2)
+        if type(assignment).__module__ != assignments.__name__:
+            self._longest = 0
+        self._longest_wait_s = min(LONGEST_WAIT_S, timeout_s / 2)
+
+    def of_sole_reader(self, reader: ReaderState) -> Lease | None:
+        """Return a lease for all boxes of as many iterations as there is room for, if any."""
+        length = self._in_flight.sole_reader_limit()
+        if length <= 0:
+            return None
+        return Lease(
+            hosts={reader.name: reader.host},
+            length=length,
+            lists=len(self._in_flight.groups),
+            slots=self._in_flight.usual_slots or 0,
+            wait_s=POLL_WAIT_S,
+        )
+
+    def shared(self, readers: Mapping[str, ReaderState]) -> Lease | None:
+        """Return the lease for each of several readers, or None if they need assignments."""
+        in_flight = self._in_flight
+        deal = in_flight.steady_deal
+        if deal is None or not in_flight.allows_leases():
+            return None
+        fitting = LEASE_BYTES / max(1.0, float(in_flight.result_bytes * deal.largest_share))
+        length = min(self._longest, len(readers) // 2, int(fitting))
+        if not isinstance(self._assignment, assignments.Broadcast):  # which loses no box
+            length = min(length, int(1 / (2 * deal.largest_share)))
+        if length < 2 or not all(reader.is_steady() for reader in readers.values()):
+            return None
+        if deal.hosts != {name: reader.host for name, reader in readers.items()}:
+            return None
+        return Lease(
+            hosts=deal.hosts,
+            length=length,
+            lists=deal.lists,
+            slots=math.ceil((in_flight.usual_slots or 0) * deal.largest_share),
+            wait_s=min(WAIT_S_PER_READER * len(readers), self._longest_wait_s),
+            share=Share(self._assignment, deal.hosts, deal.lists),
+            since=deal.since,
+        )
+
+    def length_for(self, reader: ReaderState, lease: Lease) -> int:
+        """Return how many iterations a reader may take now, or 0 until a whole lease has room."""
+        in_flight = self._in_flight
+        assert in_flight.steady_deal is not None
+        capacity = max(self._prefetch, 2 * lease.length)
+        room = max(0, capacity - len(in_flight.ready) - len(in_flight))
+        behind = max(0, in_flight.steady_deal.until - reader.position)
+        if room >= lease.length:
+            return lease.length
+        return min(lease.length, behind)

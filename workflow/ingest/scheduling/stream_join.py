@@ -1,0 +1,660 @@
+"""Join secondary streams with the main stream by iteration number.
+
+    main stream   assign ─▶ copy and release ──────▶ transform ─▶ samples
+    radiation     poll ─▶ read the assigned boxes ───┘
+
+A simulation opens its streams one after another, waiting for a reader each time, and writes each
+iteration to them in turn. Opening blocks all threads, so every secondary stream has its own reader
+process. No live stream is blocked for the sake of another:
+
+- Assigned boxes of the main stream are copied at once and wait for the secondary streams. Their
+  iteration is dropped if a secondary stream has passed it. The oldest is also dropped if more than
+  `window` are waiting and a poll made after the next one arrived found nothing new.
+- A secondary iteration that the main stream has not reached is held open, and buffered once the
+  main stream has nothing new. Up to `window` iterations are buffered.
+
+Unread files block no simulation, so a stream of files waits for the other one instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
+from workflow.ingest.actors.secondary_actor import following
+from workflow.ingest.messages import IterationInfo, PollResult, ReadResult
+from workflow.ingest.scheduling.in_flight import InFlight
+from workflow.ingest.scheduling.iteration import InFlightIteration, SecondaryFrames
+from workflow.ingest.scheduling.readers import (
+    POLL_WAIT_S,
+    RETRY_S,
+    STUCK_S,
+    ReaderState,
+    extra_time_s,
+    skip_bad_step,
+)
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
+from workflow.state.ledger import ByteCounts
+from workflow.streams.files.queue import SCAN_S, last_written_ns
+from workflow.streams.readers.endpoint import StreamEndpoint
+from workflow.streams.sst.contact import Contact
+from workflow.types import Box, StreamState
+
+log = logging.getLogger(__name__)
+
+WARN_UNMATCHED = 20  # warn after this many iterations without a single match
+SHORT_POLL_S = 0.02  # how long to poll one stream while another is waiting
+FILE_DELAY_S = 3 * SCAN_S  # until a reader has noticed a new file
+
+
+@dataclass(eq=False, kw_only=True)
+class SecondaryStream:
+    """The driver's view of a secondary stream and its reader. Times are from `time.monotonic`."""
+
+    name: str
+    endpoint: StreamEndpoint
+    window: int  # how many iterations either stream may be ahead of the other
+    start: Callable[[], tuple[ActorHandle, ActorFuture]]  # starts its reader
+    idle_timeout_s: float = 0.0  # how long it is awaited after the end of a live main stream
+    open_timeout_s: float = 0.0  # how long a main stream of files waits for it to appear
+    lost_timeout_s: float = 0.0  # and for its next iteration
+    node: ActorHandle | None = None
+    call: ActorFuture | None = None  # the pending call
+    opened: bool = False
+    open_failure: str = ""  # why it could not be opened
+    retry_at: float = 0.0  # time of the next connection attempt
+    newest: int = -1  # number of the last iteration that it reported
+    highest: int = -1  # of the iteration numbers that it reported
+    held: bool = False  # its actor holds iteration `newest` open
+    buffered: list[int] = field(default_factory=list)  # iterations that its actor has copied
+    empty_poll_at: float = 0.0  # time of the last poll that found nothing
+    awaited_since: float = 0.0  # its last progress, or the end of a live main stream
+    stalled: bool = False  # idle for longer than source.stream.idle_timeout_s
+    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
+    warned: bool = False  # that the main stream continues without it
+    unreadable: int = 0  # consecutive unreadable steps
+    disconnected: bool = False  # at the end of the run
+    iterations: int = 0  # in the whole run
+    matched: int = 0  # iterations joined with the main stream
+    matched_now: int = 0  # the same in this restart generation
+    lacking: int = 0  # iterations of the main stream that it does not have
+
+    def has(self, number: int) -> bool:
+        """Return whether the actor can supply the records of an iteration."""
+        return (self.held and self.newest == number) or number in self.buffered
+
+    def absent(self) -> bool:
+        """Return whether the stream is unopened, and may remain so."""
+        return not self.opened and (self.endpoint.live or bool(self.open_failure))
+
+    def quiet_s(self) -> float:
+        """Return for how long it has been awaited in vain."""
+        connecting = self.endpoint.live and not self.opened
+        checked_at = time.monotonic() if connecting else self.empty_poll_at
+        return checked_at - self.awaited_since
+
+    def describe(self) -> str:
+        """Say how far it has come, and what may hold it up."""
+        subject = f"secondary stream '{self.name}'"
+        path = self.endpoint.path
+        if not self.opened and self.endpoint.live:
+            return (
+                f"{subject} is not connected, and the producer may be waiting for its reader: "
+                f"{path}: {self.open_failure or 'opening it hangs'}"
+            )
+        if self.newest >= 0:
+            return f"{subject} has nothing after iteration {self.newest}: {path}"
+        if self.endpoint.live:
+            return (
+                f"{subject} is connected, but has sent nothing: {path}: it has one reader, so its "
+                "writer's RendezvousReaderCount must be 1, or 2 with source.record"
+            )
+        return (
+            f"{subject} has no complete output: {path}: {self.open_failure or 'it is unfinished'}"
+        )
+
+    def reset(self) -> None:
+        """Reset the state for a new stream."""
+        self.opened = False
+        self.open_failure = ""
+        self.retry_at = 0.0
+        self.newest = -1
+        self.highest = -1
+        self.held = False
+        self.buffered.clear()
+        self.stalled = False
+        self.state = None
+        self.warned = False
+        self.unreadable = 0
+        self.matched_now = 0
+
+
+Handler = Callable[[SecondaryStream, ActorFuture, Any], None]  # receives the call's first result
+
+
+class StreamJoin:
+    """Drives the secondary stream readers and tracks which iterations are fully matched.
+
+    Args:
+        driver: The run's shared services.
+        in_flight: The iterations of the main stream.
+        streams: The secondary streams. There may be none.
+        timeout_s: Timeout for each call to one of their readers.
+        open_deadline_s: Additional time for opening a stream.
+        main_is_live: Whether the simulation waits while the main stream is not read.
+    """
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        in_flight: InFlight,
+        streams: Sequence[SecondaryStream],
+        *,
+        timeout_s: float,
+        open_deadline_s: float,
+        main_is_live: bool = True,
+    ) -> None:
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
+        self._journal = driver.journal
+        self._driver = driver
+        self._in_flight = in_flight
+        self.streams = tuple(streams)
+        self._timeout_s = timeout_s
+        self._open_deadline_s = open_deadline_s
+        self._main_is_live = main_is_live
+        self._main_is_over = False
+        self._warned: set[str] = set()
+        self._age_checked: set[str] = set()  # names of streams
+        self._main_opened_ns: float = 0  # when the writer of a live main stream opened it, if known
+
+    # ------------------------------------------------------------ for the main stream's readers
+
+    def begin(self) -> None:
+        """Open or reopen all secondary streams for a new restart generation."""
+        self._main_is_over = False
+        for stream in self.streams:
+            stream.awaited_since = time.monotonic()
+            if stream.node is None:
+                self._spawn(stream)
+                continue
+            stream.endpoint.again()
+            stream.reset()
+            if stream.call is None or stream.node.pid is None:  # idle, or being started
+                continue
+            if self._dispatcher.silent_s(stream.call) > STUCK_S:
+                self._lose(stream, NodeLost(f"it hung in '{stream.call.method}'"))
+            else:
+                self._dispatcher.forget(stream.call)
+                stream.call = None
+
+    def may_poll(self, reader: ReaderState) -> bool:
+        """Return whether a reader may advance: there is buffer space, or it has boxes ahead."""
+        within_windows = all(len(self._awaited(stream)) <= stream.window for stream in self.streams)
+        if within_windows and self._in_flight.has_room():
+            return True
+        reader.empty = False  # iterations may arrive while it does not poll
+        return self._in_flight.has_boxes_after(reader.name, reader.position)
+
+    def poll_wait_s(self) -> float:
+        """Return the seconds to poll the main stream; fewer if a secondary stream is waiting."""
+        live = [stream for stream in self.streams if stream.endpoint.live]
+        if any(stream.held or stream.buffered for stream in live):
+            return SHORT_POLL_S
+        return POLL_WAIT_S
+
+    def oldest_joined(self, reader: str) -> InFlightIteration | None:
+        """Return the oldest iteration that a reader has copied and all streams have supplied."""
+        if not self.streams:
+            return None
+        for iteration in self._in_flight.pending():
+            if reader in iteration.copied and len(iteration.secondary) == len(self.streams):
+                return iteration
+        return None
+
+    # ------------------------------------------------------------ matching
+
+    def drop_unmatched(self) -> None:
+        """Drop the iterations that can no longer be matched."""
+        for stream in self.streams:
+            awaited = self._awaited(stream)
+            while awaited:
+                why = self._unmatched_reason(stream, awaited)
+                if not why:
+                    break
+                self._in_flight.drop_unmatched(awaited.pop(0), f"'{stream.name}' {why}")
+                stream.lacking += 1
+                self._warn_unmatched(stream, why)
+
+    def _awaited(self, stream: SecondaryStream) -> list[InFlightIteration]:
+        """Return the main stream's iterations that a secondary stream has not reached."""
+        return [
+            iteration for iteration in self._unsupplied(stream) if not stream.has(iteration.number)
+        ]
+
+    def _unsupplied(self, stream: SecondaryStream) -> list[InFlightIteration]:
+        """Return the iterations whose boxes still need a secondary stream, oldest first."""
+        return [
+            iteration
+            for iteration in self._in_flight.pending()
+            if iteration.waiting and stream.name not in iteration.secondary
+        ]
+
+    def _unmatched_reason(
+        self, stream: SecondaryStream, awaited: Sequence[InFlightIteration]
+    ) -> str:
+        """Return why the oldest awaited iteration cannot be matched, or "" if it still can."""
+        if self._has_passed(stream, awaited[0]):
+            return "has no such iteration"
+        if stream.state is StreamState.ENDED:
+            return "has ended"
+        if stream.state is not None:
+            return "was lost"
+        if not self._main_is_live:
+            timeout_s = stream.lost_timeout_s if stream.opened else stream.open_timeout_s
+            if stream.quiet_s() <= timeout_s:
+                return ""
+        unconnected = stream.endpoint.live and stream.absent()
+        if self._main_is_over:
+            overdue = unconnected or stream.quiet_s() > stream.idle_timeout_s
+            return "did not reach this iteration" if overdue else ""
+        if len(awaited) > stream.window:
+            delay_s = 0.0 if stream.endpoint.live else FILE_DELAY_S
+            polled_in_vain = stream.empty_poll_at > awaited[1].assigned_at + delay_s
+            if unconnected or polled_in_vain:
+                return f"lagged by more than its window of {stream.window} iterations"
+        return ""
+
+    def _has_passed(self, stream: SecondaryStream, iteration: InFlightIteration) -> bool:
+        """Compare by position if the main stream has the same iteration, or else by number."""
+        position = self._in_flight.order.first.get(stream.newest)
+        if position is None:
+            return stream.newest > iteration.number
+        return position > iteration.position
+
+    def _warn_unmatched(self, stream: SecondaryStream, why: str) -> None:
+        """Warn once if a secondary stream is missing, ends early or never matches."""
+        if stream.state is None and stream.newest < 0:
+            dropping = f"Dropping outputs of '{self._in_flight.stream}'"
+            self._warn_once(f"{dropping}, because {stream.describe()}.", key=f"drop {stream.name}")
+        if not stream.warned and stream.state is not None:
+            stream.warned = True
+            log.warning(
+                "Secondary stream '%s' %s after iteration %d. Later outputs of '%s' are dropped.",
+                stream.name,
+                why,
+                stream.newest,
+                self._in_flight.stream,
+            )
+        if stream.lacking == WARN_UNMATCHED and not stream.matched:
+            log.warning(
+                "None of %d outputs of '%s' was found in secondary stream '%s' (newest: %d "
+                "and %d). Configure the simulation to write both at the same iterations.",
+                WARN_UNMATCHED,
+                self._in_flight.stream,
+                stream.name,
+                self._in_flight.newest,
+                stream.newest,
+            )
+
+    def _warn_once(self, message: str, *, key: str) -> None:
+        if key not in self._warned:
+            self._warned.add(key)
+            log.warning("%s", message)
+
+    def note_main_contact(self, main: Contact | None) -> None:
+        """Record the connection details of the main stream, or that its writer is yet to come."""
+        if main is None:
+            self._main_opened_ns = math.inf
+        else:
+            self._main_opened_ns = main.mark[1] if main.mark else 0
+
+    def _is_older_than_main(self, stream: SecondaryStream) -> bool:
+        """Return whether it is files that the writer of a live main stream has not touched."""
+        endpoint = stream.endpoint
+        if endpoint.live or not (self._main_is_live and self._main_opened_ns):
+            return False
+        return last_written_ns(Path(endpoint.path), endpoint.engine) < self._main_opened_ns
+
+    def _may_be_written_anew(self, stream: SecondaryStream) -> bool:
+        """Return whether a restarted simulation may be about to replace a stream's files.
+
+        It has done so by its second output.
+        """
+        is_first_output = len(self._unsupplied(stream)) < 2 and not stream.matched_now
+        return is_first_output and not self._main_is_over and self._is_older_than_main(stream)
+
+    def _warn_if_old(self, stream: SecondaryStream) -> None:
+        # The first common iteration may be written before the main stream is opened.
+        if stream.matched_now < 2 or stream.name in self._age_checked:
+            return
+        self._age_checked.add(stream.name)
+        if self._is_older_than_main(stream):
+            log.warning(
+                "Secondary stream '%s' is older than the live stream that it is joined with. "
+                "Check that %s is output of the same simulation.",
+                stream.name,
+                stream.endpoint.path,
+            )
+
+    # ------------------------------------------------------------ giving work to the readers
+
+    def turn(self, *, empty: bool, over: bool) -> None:
+        """Give work to idle secondary readers.
+
+        Args:
+            empty: Whether the main stream has no new iteration.
+            over: Whether the main stream has ended or broken.
+        """
+        if over and self._main_is_live and not self._main_is_over:
+            for stream in self.streams:  # their last output may follow that of the main stream
+                stream.awaited_since = time.monotonic()
+        self._main_is_over = over
+        self.drop_unmatched()
+        for stream in self.streams:
+            if stream.call is None:
+                self._give_work(stream, main_is_empty=empty)
+
+    def _give_work(self, stream: SecondaryStream, *, main_is_empty: bool) -> None:
+        if not stream.opened:
+            self._open(stream)
+            return
+        for iteration in self._unsupplied(stream):
+            if stream.has(iteration.number):
+                self._read_boxes(stream, iteration)
+                return
+        main_is_finished = self._main_is_over and not len(self._in_flight)
+        if stream.state is not None or main_is_finished:
+            return
+        awaited = self._awaited(stream)
+        keep = self._holds_future_iteration(stream)
+        if keep:
+            if not awaited and self._may_hold(stream, main_is_empty=main_is_empty):
+                return
+            stream.buffered = [*stream.buffered, stream.newest][-stream.window :]
+        stream.held = False
+        wait_s = SHORT_POLL_S if awaited else POLL_WAIT_S
+        main_at = math.inf if self._main_is_over else self._in_flight.newest
+        self._call(stream, self._on_polled, "poll", keep, main_at, wait_s=wait_s)
+
+    def _may_hold(self, stream: SecondaryStream, *, main_is_empty: bool) -> bool:
+        """Return whether an iteration that the main stream has not reached can stay open."""
+        if not stream.endpoint.live:
+            return True
+        if not main_is_empty:
+            return True  # the main stream may be about to reach it, which would save the copy
+        if self._main_is_live or len(stream.buffered) < stream.window:
+            return False
+        # Buffering it would evict an iteration whose main file may not have been noticed yet.
+        return time.monotonic() - stream.awaited_since < FILE_DELAY_S
+
+    def _holds_future_iteration(self, stream: SecondaryStream) -> bool:
+        """Return whether the main stream may still reach the iteration that is held open."""
+        if not stream.held or self._main_is_over:
+            return False
+        later = stream.newest > self._in_flight.newest
+        unordered = stream.newest < stream.highest  # then numbers do not indicate positions
+        return (later or unordered) and self._in_flight.is_new(stream.newest)
+
+    def _open(self, stream: SecondaryStream) -> None:
+        """Open a secondary stream once it is reachable."""
+        writer_is_gone = self._main_is_over and self._main_is_live
+        if time.monotonic() < stream.retry_at or (writer_is_gone and stream.endpoint.live):
+            return
+        stream.retry_at = time.monotonic() + RETRY_S
+        contact, stream.open_failure = stream.endpoint.look()
+        if contact is None:
+            stream.empty_poll_at = time.monotonic()
+        elif self._may_be_written_anew(stream):
+            stream.open_failure = "it is older than the live stream"
+        else:
+            late = stream.endpoint.live and self._in_flight.begun
+            self._call(stream, self._on_opened, "open", stream.name, replace(contact, late=late))
+
+    def _read_boxes(self, stream: SecondaryStream, iteration: InFlightIteration) -> None:
+        assigned = {reader: iteration.waiting[reader] for reader in sorted(iteration.waiting)}
+        self._call(
+            stream,
+            partial(self._on_read, iteration, assigned),
+            "read_boxes",
+            iteration.number,
+            iteration.records,
+            len(iteration.shards),
+            list(assigned.values()),
+            payloads=len(assigned),
+        )
+
+    def _spawn(self, stream: SecondaryStream) -> None:
+        stream.node, call = stream.start()
+        self._expect(stream, self._on_started, call)
+
+    def _call(
+        self,
+        stream: SecondaryStream,
+        handler: Handler,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
+        assert stream.node is not None
+        call = self._executor.call(
+            stream.node, method, *arguments, payloads=payloads, wait_s=wait_s
+        )
+        self._expect(stream, handler, call)
+
+    def _expect(self, stream: SecondaryStream, handler: Handler, call: ActorFuture) -> None:
+        def returned(result: Any) -> None:
+            stream.call = None
+            handler(stream, call, result)
+
+        failed = partial(self._on_failed, stream, call)
+        stream.call = self._dispatcher.expect(call, returned, failed)
+
+    # ------------------------------------------------------------ results
+
+    def _on_started(self, stream: SecondaryStream, call: ActorFuture, process: ProcessInfo) -> None:
+        self._driver.started(call.node, process)
+
+    def _on_opened(self, stream: SecondaryStream, call: ActorFuture, _: object) -> None:
+        stream.opened = True
+        stream.awaited_since = time.monotonic()
+        stream.open_failure = ""
+        self._journal_state(stream, StreamState.RUNNING)
+
+    def _on_polled(
+        self, stream: SecondaryStream, call: ActorFuture, polled: PollResult | None
+    ) -> None:
+        if polled is None:
+            stream.empty_poll_at = call.made_at
+            return
+        for warning in polled.warnings:  # an actor's own log does not reach the screen
+            self._warn_once(warning, key=warning)
+        if polled.iteration is not None:
+            self._advance(stream, polled.iteration)
+        elif polled.state is not StreamState.RUNNING:
+            stream.empty_poll_at = call.made_at
+            stream.stalled = polled.state is StreamState.STALLED
+            stream.state = None if stream.stalled else polled.state
+            if not stream.stalled or self._awaited(stream):  # or else the simulation is only slow
+                self._journal_state(stream, polled.state)
+
+    def _advance(self, stream: SecondaryStream, info: IterationInfo) -> None:
+        """Record that a secondary reader holds a new iteration."""
+        stream.newest = info.number
+        stream.highest = max(stream.highest, info.number)
+        stream.held = True
+        stream.awaited_since = time.monotonic()
+        stream.stalled = False
+        stream.unreadable = 0
+        stream.iterations += 1
+        offered = ByteCounts(offered=info.size_bytes)
+        self._in_flight.outcomes.count_bytes(offered, info.number, stream.name)
+        self._journal.write("partner/iteration", step=info.number, stream=stream.name)
+
+    def _journal_state(self, stream: SecondaryStream, state: StreamState) -> None:
+        self._journal.write(
+            "partner/state", value=state.value, stream=stream.name, last_iteration=stream.newest
+        )
+
+    def _on_read(
+        self,
+        iteration: InFlightIteration,
+        assigned: Mapping[str, Sequence[Box]],
+        stream: SecondaryStream,
+        call: ActorFuture,
+        result: ReadResult,
+    ) -> None:
+        if stream.newest == iteration.number:
+            stream.held = False
+        stream.buffered = following(stream.buffered, iteration.number)
+        read = ByteCounts(read=result.read_bytes)
+        self._in_flight.outcomes.count_bytes(read, iteration.number, stream.name)
+        self._in_flight.read_s += result.read_s
+        if not iteration.waiting:
+            return  # another secondary stream lacks it, or its readers died
+        stream.matched += 1
+        stream.matched_now += 1
+        self._warn_if_old(stream)
+        iteration.secondary[stream.name] = {
+            reader: SecondaryFrames(frozenset(box.index for box in boxes), reference)
+            for (reader, boxes), reference in zip(assigned.items(), call.payloads, strict=True)
+        }
+        if len(iteration.secondary) == len(self.streams):
+            self._in_flight.note_complete(iteration)
+
+    # ------------------------------------------------------------ faults
+
+    def _on_failed(self, stream: SecondaryStream, call: ActorFuture, error: BillowError) -> None:
+        stream.call = None
+        if call.method == "open" and isinstance(error, StreamBroken):
+            stream.open_failure = str(error)
+            stream.empty_poll_at = call.made_at
+        elif call.method == "poll" and isinstance(error, DataError):
+            if not isinstance(error, IterationSkipped):
+                stream.unreadable += 1
+            log.warning("Skipping an output of secondary stream '%s': %s", stream.name, error)
+            skip_bad_step(call.node.name, stream.unreadable, error, self._journal)
+        elif isinstance(error, NodeLost):
+            self._lose(stream, error)
+        else:
+            raise error
+
+    def watch(self) -> None:
+        """Report streams that hold up files, and kill readers that would stall the simulation."""
+        for stream in self.streams:
+            if not self._main_is_live and self._is_lagging(stream):
+                key = f"wait {stream.name} {stream.opened} {stream.newest < 0}"
+                self._warn_once(f"Waiting, because {stream.describe()}.", key=key)
+            if stream.call is None:
+                continue
+            if stream.call.method == "open" and self._in_flight.begun:
+                continue  # the writer admits it at its next step, which may take any time
+            limit_s = self._timeout_s + extra_time_s(stream.call, self._open_deadline_s)
+            if self._dispatcher.silent_s(stream.call) > limit_s:
+                self._lose(stream, NodeLost(f"unresponsive for more than {limit_s:g} s"))
+
+    def _lose(self, stream: SecondaryStream, error: BillowError) -> None:
+        """Replace a failed reader, and drop the iterations that depended on its buffer."""
+        assert stream.node is not None
+        self._dispatcher.forget(stream.call)
+        why = f"'{stream.name}': its reader died: {error}"
+        for iteration in self._in_flight.pending():
+            if stream.name not in iteration.secondary and stream.has(iteration.number):
+                self._in_flight.drop_unmatched(iteration, why)
+        self._driver.lost(stream.node, error, counts=stream.opened)
+        stream.opened = False
+        stream.held = False
+        stream.call = None
+        stream.awaited_since = time.monotonic()
+        stream.buffered.clear()
+        self._spawn(stream)
+
+    # ------------------------------------------------------------ reporting
+
+    def counts(self) -> dict[str, dict[str, Any]]:
+        """Return the state and iteration counts of each secondary stream, for the summary."""
+        return {
+            stream.name: {
+                "state": self._final_state(stream),
+                "iterations": stream.iterations,
+                "matched": stream.matched,
+                "unmatched": stream.iterations - stream.matched,
+            }
+            for stream in self.streams
+        }
+
+    def _final_state(self, stream: SecondaryStream) -> str | None:
+        if stream.state is not None:
+            return stream.state.value
+        if self._main_is_over and stream.opened and not stream.endpoint.live:
+            return StreamState.ENDED.value  # files are not followed beyond the main stream
+        return None
+
+    def contacts(self) -> dict[str, Contact | None]:
+        """Return the connection details of each secondary stream, or None where unknown."""
+        return {stream.name: stream.endpoint.found for stream in self.streams}
+
+    def seen(self) -> dict[str, int | None]:
+        """Return the newest iteration of each secondary stream, or None where it is over."""
+        return {
+            stream.name: stream.newest if stream.state is None else None for stream in self.streams
+        }
+
+    def connected(self) -> bool:
+        """Return whether all live secondary streams are open."""
+        return all(stream.opened for stream in self.streams if stream.endpoint.live)
+
+    def missing(self) -> str:
+        """Describe the secondary streams that are not open or have sent nothing, or return ""."""
+        return "; ".join(
+            stream.describe()
+            for stream in self.streams
+            if not stream.opened or (stream.newest < 0 and stream.state is None)
+        )
+
+    def lagging(self) -> str:
+        """Describe the stalled secondary streams that iterations wait for, or return ""."""
+        return "; ".join(stream.describe() for stream in self.streams if self._is_lagging(stream))
+
+    def _is_lagging(self, stream: SecondaryStream) -> bool:
+        awaited = self._awaited(stream)
+        if not awaited:
+            return False
+        waited_s = min(stream.quiet_s(), time.monotonic() - awaited[0].assigned_at)
+        return waited_s > stream.idle_timeout_s
+
+    def lost(self) -> str:
+        """Describe the secondary streams that lost their writer or never began, or return ""."""
+        problems = []
+        for stream in self.streams:
+            if stream.state is StreamState.PRODUCER_LOST:
+                problems.append(
+                    f"secondary stream '{stream.name}' was lost after iteration {stream.newest}"
+                )
+            elif stream.state is None and stream.lacking and not stream.iterations:
+                problems.append(stream.describe())
+        return "; ".join(problems)
+
+    def leave(self) -> dict[str, ActorFuture]:
+        """Disconnect all secondary readers, and return the close calls by actor name."""
+        calls = {}
+        for stream in self.streams:
+            if stream.node is None or stream.disconnected:
+                continue
+            self._dispatcher.forget(stream.call)
+            if stream.opened:
+                calls[stream.node.name] = self._executor.call(stream.node, "close")
+                stream.disconnected = True
+            else:
+                self._executor.kill(stream.node)
+                stream.node = None
+        return calls

@@ -1,0 +1,120 @@
+"""Find how the cells of a target count in its score, from what the data declares."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from workflow.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
+from workflow.contract import DataContract
+from workflow.protocols import Transform
+from workflow.scoring.field_scores import Cells
+from workflow.types import Array, Box, Dimension
+from workflow.windows.steps import INPUT
+
+LATITUDE = re.compile(r"(.*_)?lat(itude)?s?(_.*)?", re.I)
+LEVELS = re.compile(r".*(lev|depth|height|layer|pres|isobaric|sigma|altitude).*|pfull|s_rho", re.I)
+MEASURE = re.compile(r"(cell_?|t)?(area|volume|weight)s?|areacell[aoru]|volcello|gw", re.I)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CellWeights:
+    """Gives the `Cells` of each sample.
+
+    Attributes:
+        measure: The label and the index of the input channel that holds the cells' sizes.
+        widths: The relative sizes of the domain's cells along each axis on which they differ.
+        stages: Those of the chain that crop or coarsen a box.
+        levels: The name of the axis z, if it counts levels.
+        has_numbers: Whether the target is a vector of parameters, such as drag and lift.
+    """
+
+    measure: tuple[str, int] | None = None
+    widths: Mapping[str, Array] = field(default_factory=dict)
+    stages: Sequence[ResamplesAxes] = ()
+    levels: str = ""
+    has_numbers: bool = False
+
+    @classmethod
+    def declared(
+        cls, contract: DataContract, chain: Sequence[Transform], target: str, *, placed: bool = True
+    ) -> CellWeights:
+        """Read a contract. Without `placed`, a sample's cells may have moved within their box."""
+        predicted = [channel.label for channel in contract.channels([target])]
+        records = [re.split(r"[/\[]", label)[0] for label in predicted]
+        dimensions = (d for record in records[::-1] for d in contract.dimensions.get(record, ()))
+        grid = {dimension.axis: dimension for dimension in dimensions if dimension.size > 1}
+        inputs = enumerate(channel.label for channel in contract.channels([INPUT]))
+        measures = (
+            (label, index)
+            for index, label in inputs
+            if MEASURE.fullmatch(label) and label in contract.components and label not in predicted
+        )
+        widths = {axis: _widths(dimension) for axis, dimension in grid.items() if placed}
+        has_levels = "z" in grid and len(grid) > 1 and LEVELS.fullmatch(grid["z"].name)
+        if has_levels:
+            widths.pop("z", None)
+        return cls(
+            measure=next(measures, None),
+            widths={axis: sizes for axis, sizes in widths.items() if sizes is not None},
+            stages=[stage for stage in chain if supports(stage, ResamplesAxes)],
+            levels=grid["z"].name if has_levels else "",
+            has_numbers=any(supports(s, NamesParameters) and target in s.makes() for s in chain),
+        )
+
+    def of(self, box: Box, arrays: Mapping[str, Array], target: str) -> Cells:
+        """Return the cells of one model step of a sample."""
+        grid = arrays[target].shape[1:]
+        if len(grid) != len(box.extent):
+            return Cells()
+        return Cells(self._weights(box, arrays, grid), by_level=bool(self.levels))
+
+    def describe(self, cells: Cells) -> str:
+        """Say how these cells count, or return "" if all count alike."""
+        parts = [f"level by level along {self.levels}"] if cells.by_level else []
+        if cells.weights is not None:
+            parts.append(f"weighted by {self.measure[0] if self.measure else 'cell size'}")
+        return ", ".join(parts)
+
+    def _weights(self, box: Box, arrays: Mapping[str, Array], grid: Sequence[int]) -> Array | None:
+        if self.measure is not None and arrays[INPUT].shape[1:] == grid:
+            return np.asarray(np.abs(np.asarray(arrays[INPUT][self.measure[1]])))
+        if not self.widths:
+            return None
+        vectors = []
+        for axis in box.axes[::-1]:
+            low, high, _ = box.spans[axis]
+            vectors.append(
+                self.widths[axis][low:high] if axis in self.widths else np.ones(high - low)
+            )
+        for stage in self.stages:
+            vectors = stage.resample_axes(vectors)
+        if tuple(map(len, vectors)) != grid:  # a patch, whose place is unknown
+            return None
+        return np.asarray(functools.reduce(np.multiply.outer, vectors))
+
+
+def _widths(dimension: Dimension) -> Array | None:
+    """Return the relative sizes of the cells along an axis, or None if they are equal."""
+    if dimension.origin is not None and dimension.spacing:
+        places = dimension.origin + dimension.spacing * np.arange(dimension.size)
+        places = places[::-1] if dimension.values else places  # they are read as they decrease
+        widths = None
+    elif len(dimension.values) >= dimension.size and not isinstance(dimension.values[0], str):
+        places = np.array(dimension.values, np.float64)
+        has_edges = len(places) > dimension.size
+        widths = np.abs(np.diff(places) if has_edges else np.gradient(places))
+        places = (places[1:] + places[:-1]) / 2 if has_edges else places
+    else:
+        return None
+    if LATITUDE.fullmatch(dimension.name) and np.abs(places).max() <= 90.001:
+        factors = np.cos(np.radians(places)).clip(0)
+    elif dimension.axis == "r" and dimension.spacing:
+        factors = np.abs(places + dimension.spacing / 2)  # the origin is the first cell's edge
+    else:
+        return widths
+    return np.asarray(factors if widths is None else factors * widths)

@@ -1,0 +1,148 @@
+"""Errors of predicted fields, shared by validation and `billow evaluate`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from workflow.scoring.scores import crps
+from workflow.types import Array
+
+ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
+DOUBLE_ROUNDING = 2.0**-44
+SAME_DRAW = 1e-5  # of the target's standard deviation, for kernels whose rounding varies
+ENSEMBLE_COLUMNS = ("crps", "spread", "mean_error")
+LEVEL_CONTRAST = 10.0  # a field's spread over that of a quiet level, from which it hides that level
+
+
+class Cells(NamedTuple):
+    """How the cells of a field count in its score.
+
+    Attributes:
+        weights: Their areas or volumes, which broadcast to the grid; None if all are equal.
+        by_level: Whether each index of the first grid axis is scored on its own.
+    """
+
+    weights: Array | None = None
+    by_level: bool = False
+
+
+EQUAL_CELLS = Cells()
+
+
+class TrueField:
+    """Scores predictions (channels, *grid) per channel, over the truth's spatial spread.
+
+    A vector counts as one channel. Cells in which the truth is NaN are left out. A score is NaN
+    where the truth is uniform, and infinite where the prediction is not finite.
+    """
+
+    def __init__(self, truth: Array, cells: Cells = EQUAL_CELLS) -> None:
+        self._channels = len(truth) if truth.ndim > 1 else 1
+        levels = truth.shape[1] if cells.by_level else 1
+        self._rows = truth.reshape(self._channels * levels, -1).astype(np.float64)
+        invalid = np.isnan(self._rows)
+        self._weights = None  # each row's sum to 1
+        if cells.weights is not None or invalid.any():
+            weights = np.broadcast_to(1.0 if cells.weights is None else cells.weights, truth.shape)
+            weights = np.where(invalid, 0, np.nan_to_num(weights.reshape(invalid.shape)))
+            totals = weights.sum(axis=1, keepdims=True, dtype=np.float64)
+            self._weights = weights / np.where(totals > 0, totals, 1)
+        self._centre = self._mean(self._rows)[:, None]
+        self._spread = self._rms(self._rows - self._centre)
+        rounding = DOUBLE_ROUNDING if truth.dtype == np.float64 else ROUNDING
+        self._spread[self._spread <= rounding * np.abs(self._centre[:, 0])] = np.nan
+
+    def vrmse(self, prediction: Array) -> Array:
+        """Return the RMS error."""
+        return self._relative(self._rms(self._errors(prediction)))
+
+    def crps(self, draws: Array) -> Array:
+        """Return the mean CRPS of draws (draws, channels, *grid); of one, its absolute error."""
+        errors = np.stack([self._errors(draw) for draw in draws])
+        return self._relative(self._mean(crps(errors, np.zeros(()))))
+
+    def spread(self, draws: Array) -> Array:
+        """Return the RMS spread of draws, corrected for their number.
+
+        It equals the error of their mean if the truth behaves like another draw.
+        """
+        count = len(draws)
+        spread = draws.std(axis=0, ddof=1, dtype=np.float64) * math.sqrt((count + 1) / count)
+        return self._relative(self._rms(spread.reshape(self._rows.shape)))
+
+    def spatial_mean(self) -> Array:
+        """Return the prediction that is uniform at the true mean."""
+        return np.broadcast_to(self._centre, self._rows.shape)
+
+    def _errors(self, prediction: Array) -> Array:
+        return np.asarray(prediction.reshape(self._rows.shape) - self._rows)
+
+    def _mean(self, rows: Array) -> Array:
+        if self._weights is None:
+            return np.asarray(rows.mean(axis=1))
+        counted = np.where(self._weights > 0, rows, 0)
+        return np.asarray(np.einsum("ij,ij->i", counted, self._weights))
+
+    def _rms(self, rows: Array) -> Array:
+        if self._weights is None:
+            return np.asarray(np.sqrt(np.einsum("ij,ij->i", rows, rows) / rows.shape[1]))
+        return np.asarray(np.sqrt(self._mean(np.square(rows))))
+
+    def _relative(self, errors: Array) -> Array:
+        """Divide each row's error by its spread, and average over a channel's levels."""
+        ratios = np.where(np.isfinite(errors), errors, np.inf) / self._spread
+        ratios = ratios.reshape(self._channels, -1)
+        defined = ~np.isnan(ratios)
+        counts = defined.sum(axis=1)
+        return np.asarray(ratios.sum(axis=1, where=defined) / np.where(counts, counts, np.nan))
+
+
+class FieldScore(NamedTuple):
+    """An error of a prediction (channels, *grid), for each channel. Lower is better."""
+
+    name: str
+    definition: str
+    function: Callable[[TrueField, Array], Array]
+
+    def of_draws(self, truth: TrueField, draws: Array) -> Array:
+        """Return the mean score of single draws (draws, channels, *grid)."""
+        return np.asarray(np.mean([self.function(truth, draw) for draw in draws], axis=0))
+
+
+# Each appears in the journal, the summary, the final block and `billow evaluate`.
+FIELD_SCORES = [
+    FieldScore(
+        "VRMSE", "the RMS error divided by the true field's standard deviation", TrueField.vrmse
+    ),
+]
+
+
+def vrmse(prediction: Array, truth: Array) -> Array:
+    """Return the RMS error over the spatial standard deviation of the truth; see `TrueField`."""
+    return TrueField(truth).vrmse(prediction)
+
+
+def ensemble_scores(draws: Array, truth: Array | TrueField) -> Array:
+    """Return `ENSEMBLE_COLUMNS` of draws (draws, channels, *grid) per channel, (3, channels)."""
+    field = truth if isinstance(truth, TrueField) else TrueField(truth)
+    mean = draws.mean(axis=0, dtype=np.float64)
+    return np.stack([field.crps(draws), field.spread(draws), field.vrmse(mean)])
+
+
+def draws_differ(draws: Array, truth: Array) -> bool:
+    """Return whether predictions (draws, ...) for one sample differ by more than rounding."""
+    rounding = SAME_DRAW * max(np.nanstd(truth), np.nanstd(draws[0]))
+    return bool((np.abs(draws[1:] - draws[0]) > rounding).any())
+
+
+def levels_differ(values: Array) -> bool:
+    """Return whether one scale for all levels (levels, ...) would hide a quarter of them."""
+    rows = [row[np.isfinite(row)] for row in values.real.astype(np.float64)]
+    spreads = [spread for row in rows if row.size and (spread := row.std())]
+    if len(spreads) < 2:
+        return False
+    return bool(np.concatenate(rows).std() > LEVEL_CONTRAST * np.quantile(spreads, 0.25))
