@@ -8,6 +8,7 @@ import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import numpy as np
@@ -31,6 +32,7 @@ from workflow.streams.global_state import numpy_state
 from workflow.types import Array
 from workflow.windows.steps import TARGET, count_steps
 
+_IN_BLOCK = ContextVar("in_block", default=False)
 MAX_PARAMETERS = 2**31
 
 T = TypeVar("T")
@@ -67,15 +69,24 @@ def build_network(model: Model, seed: int) -> nn.Module:
 
 @contextmanager
 def _seeded_outside_torch(seed: int) -> Iterator[None]:
-    """Temporarily seed the global generators of NumPy and Python."""
-    of_numpy, of_python = numpy_state(), random.getstate()
-    try:
+    with global_rng_preserved():
         np.random.seed(seed % 2**32)
         random.seed(seed)
         yield
+
+
+@contextmanager
+def global_rng_preserved(*, for_block: bool = False) -> Iterator[None]:
+    """Restore the generators of NumPy and Python. As that is slow, a block does it only once."""
+    saved = None if _IN_BLOCK.get() else (numpy_state(), random.getstate())
+    token = _IN_BLOCK.set(for_block)
+    try:
+        yield
     finally:
-        np.random.set_state(of_numpy)
-        random.setstate(of_python)
+        _IN_BLOCK.reset(token)
+        if saved:
+            np.random.set_state(saved[0])
+            random.setstate(saved[1])
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from torch import Tensor
 from learners.attacks import Equivocate
 from learners.data.batches import gathered
 from learners.learner import LARGE, TorchLearner
+from learners.networks import global_rng_preserved
 from learners.peers.adapters import Adapter, adapt, copy_gradient
 from learners.peers.agreement import Disagreement
 from learners.peers.capabilities import capabilities
@@ -434,10 +435,12 @@ class Worker:
         assert running is not None
         self._running = None  # unless it pauses below
         self._resumed_at = time.perf_counter()
+        is_seeded = type(self.wrapped) is TorchLearner and not takes_turns
         try:
-            next(running)
-            while not takes_turns:
+            with global_rng_preserved(for_block=True) if is_seeded else nullcontext():
                 next(running)
+                while not takes_turns:
+                    next(running)
         except StopIteration as end:
             return end.value
         self._running = running

@@ -51,6 +51,7 @@ class ValidatingReplica(ModelReplica):
     # During `evaluate_windows`, so that one copy of the network serves all windows.
     _scored_state: Mapping[str, Array] | None = None
     _scored_network: torch.nn.Module | None = None
+    _saved = False  # the parameters are restored afterwards
 
     def evaluate_windows(
         self,
@@ -62,13 +63,17 @@ class ValidatingReplica(ModelReplica):
         losses = {}
         samples = {}
         self._scored_state = state
-        try:
+        with ExitStack() as stack:
+            stack.callback(
+                vars(self).update, _scored_state=None, _scored_network=None, _saved=False
+            )
+            if self.size and state is None:
+                stack.enter_context(parameters_preserved(self._network))
+                self._saved = True
             for name, arrays in windows.items():  # large ones are gathered on each access
                 losses[name] = self.evaluate(arrays, state)
                 samples[name] = ragged.count_samples(arrays)
                 del arrays  # before the next one is gathered
-        finally:
-            self._scored_state = self._scored_network = None
         return {"losses": losses, "rows": samples, "busy_s": time.perf_counter() - began}
 
     def evaluate(
@@ -220,9 +225,9 @@ class ValidatingReplica(ModelReplica):
             stack.enter_context(self._model_kernels())
             stack.enter_context(seeded_rng(self._seed, self.device))
             stack.enter_context(Buffers(network).preserved())
-            if network is self._network:
+            if network is self._network and not self._saved:
                 stack.enter_context(parameters_preserved(network))
-                if self._average:  # first, as `eval` may fold or cache the weights
-                    stack.enter_context(self._average.applied())
+            if network is self._network and self._average:  # before `eval` folds or caches weights
+                stack.enter_context(self._average.applied())
             stack.enter_context(eval_mode(network))
             yield

@@ -47,7 +47,7 @@ MIN_SAMPLES = 3  # in one comparison
 MAX_SAMPLES = 64
 MAX_BYTES = 2**21  # of more than the minimum
 HUGE_BYTES = 2**24  # one such sample is enough
-INTERVAL_S = 1.0  # minimum time between comparisons
+INTERVAL_S = 1.0  # after the first comparison; it grows by as much each time, up to tenfold
 ALL_CLOUDS_BYTES = 2**28  # a comparison of clouds holds all of its samples at once
 
 
@@ -142,6 +142,7 @@ class BaselineMonitor:
             "predict": supports(learner, PredictingLearner),
             "imagine": supports(learner, Imagines),
         }
+        self._count = 0
         self._due_at = 0.0  # time.monotonic()
         self.latest: dict[str, Any] | None = None
         self.others: list[dict[str, Any]] = []
@@ -167,7 +168,8 @@ class BaselineMonitor:
         )
         if comparison is None or not self._supported[comparison.method]:
             return None
-        self._due_at = time.monotonic() + INTERVAL_S
+        self._count += 1
+        self._due_at = time.monotonic() + INTERVAL_S * min(self._count, 10)
         return comparison
 
     def takes_state(self, comparison: Comparison) -> bool:
