@@ -27,6 +27,7 @@ learners:
   optimizer: {use: "learners.optimizers:Adam", lr: 0.003, clip_norm: 1}
 ```
 
+A *stage* on this page is one transform of a chain.
 An override such as `learners.optimizer.lr=0.001` changes one of them. Where a description says
 None, write `null` in YAML. The [config reference](config.md) lists the keys that take a plug-in,
 and you can also [write your own](pytorch.md#plug-ins). Python's `help()` gives the method and the

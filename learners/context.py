@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 from collections.abc import Iterator, Mapping
 from functools import cache, cached_property
 
@@ -319,4 +320,12 @@ def context_parameter(loss: Call) -> str | None:
         is_free = parameter.kind in kinds and parameter.name not in given
         if is_free and (parameter.name == "context" or is_required_third):
             return parameter.name
+        if is_free and re.search("ctx|context", f"{parameter.name} {parameter.annotation}", re.I):
+            _warn_of_default(parameter.name)
     return None
+
+
+@cache
+def _warn_of_default(name: str) -> None:
+    text = "The loss's '%s' keeps its default. To receive the context, name it 'context'."
+    logging.getLogger(__name__).warning(text, name)

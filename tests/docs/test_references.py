@@ -4,11 +4,13 @@ import argparse
 import inspect
 import re
 import shlex
+import tomllib
 from pkgutil import resolve_name
 
 import pytest
 
 import billow
+from docs import command_reference
 from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
 from workflow.cli.app import _benchmarks, _parse, _parser
@@ -107,10 +109,23 @@ def commands():
     return action.choices
 
 
-def test_cli_page_lists_exactly_the_commands():
-    table = prose(DOCS / "cli.md").partition("\n## ")[0]
-    cells = " ".join(re.findall(r"^\| (`.+?`) \|", table, re.M))
-    assert sorted(re.findall(r"[a-z-]+", cells)) == sorted(commands())
+def test_command_reference_is_current():
+    page = (DOCS / "commands.md").read_text(encoding="utf-8")
+    assert page == command_reference.render(), "Run the command in its first line"
+    for parser in commands().values():
+        flags = (a.option_strings for a in parser._actions if a.help != argparse.SUPPRESS)
+        assert all(flag in page for spellings in flags for flag in spellings)
+
+
+@pytest.mark.parametrize("command", ["evaluate", "export", "infer", "replay-step"])
+def test_help_says_that_a_run_folder_runs_code(command):
+    assert "imports and runs the code" in commands()[command].format_help()
+
+
+def test_installation_page_lists_exactly_the_extras():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    cells = " ".join(re.findall(r"^\| (`.+?`) \|", prose(DOCS / "installation.md"), re.M))
+    assert sorted(re.findall(r"\w+", cells)) == sorted(project["optional-dependencies"])
 
 
 def test_help_describes_every_flag():

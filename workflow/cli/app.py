@@ -89,6 +89,10 @@ on a cluster, with the same BILLOW_TOKEN set on both nodes:
   billow run my.yaml source.producer.hosts=2 source.producer.listen=0.0.0.0:7001
   billow join node1:7001 --wait 300
 """
+RUNS_CODE = """
+
+This imports and runs the code that a run folder or checkpoint names.
+Use only those that you trust."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -155,7 +159,7 @@ def _parser() -> argparse.ArgumentParser:
         summaries[name] = text
         command = commands.add_parser(
             name,
-            description=text,
+            description=text + RUNS_CODE * (name in ("evaluate", "export", "infer", "replay-step")),
             epilog=examples,
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )

@@ -79,7 +79,8 @@ class TransformsConfig(ConfigSection):
     prefetch: Count = Field(
         4,
         description="Number of transformed outputs that may wait for the replay buffer. For "
-        "such small files, the default is 32. Many readers may exceed it; see "
+        "files whose outputs are one box of less than 128 KiB, the default is 32. Many readers "
+        "may exceed it; see "
         "[leases](architecture.md#leases).",
     )
     timeout_s: Seconds = Field(

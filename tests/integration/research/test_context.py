@@ -129,3 +129,12 @@ def test_the_options_of_a_loss_are_not_taken_for_a_context():
     assert context_parameter(Call.of(Module, "")) == "physics"
     assert context_parameter(Call.of(RelativeError, "")) is None
     assert context_parameter(Call.of({"use": f"{__name__}:weighted", "weight": 2}, "")) is None
+
+
+def with_default(output, target, ctx=None):
+    return output.sum()
+
+
+def test_a_context_under_another_name_gets_a_warning(caplog):
+    assert context_parameter(Call.of(with_default, "")) is None
+    assert "'ctx' keeps its default" in caplog.text

@@ -331,3 +331,12 @@ def test_times_that_were_purged_before_they_were_read_are_counted(tmp_path):
     assert purged.completed([0, 6, 7], after=2) == [3, 4, 5, 6, 7]
     with pytest.raises(DataError, match="purgeWrite"):
         purged.require(3)
+
+
+@pytest.mark.medium
+def test_a_slip_patch_gets_a_warning(tmp_path, caplog):
+    case = files.write_case(tmp_path)
+    for file in [files.write_time(case, time) for time in (0, 1)]:
+        file.write_text(file.read_text().replace("fixedValue; value uniform (1 0 0)", "slip"))
+    frames_of(case)
+    assert "normal component" in caplog.text

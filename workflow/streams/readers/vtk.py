@@ -19,6 +19,7 @@ from workflow.streams.readers.arrays import ArrayFileReader
 from workflow.streams.vtk.purged import PurgedTimes
 from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
 
+SLIPS = re.compile(rb"type\s+(slip|symmetry)")
 SCANNED = 3  # outputs that show a file's records; the first one often lacks some
 
 
@@ -36,8 +37,11 @@ class VtkReader(ArrayFileReader):
         self._taken = 0  # of its outputs
         self._taken_until = -math.inf  # the last of their times
         self._graphs = graph_cache()
-        case = openfoam_case(self._files.path) if self._grows else None
-        self._purged = case and PurgedTimes(case)
+        case = openfoam_case(self._files.path)
+        self._purged = PurgedTimes(case) if case and self._grows else None
+        if case and any(SLIPS.search(file.read_bytes()) for file in case.glob("0/U")):
+            how = "VTK gives the adjacent cell's velocity, including its normal component"
+            warn_once("OpenFOAM", f"on slip and symmetry patches, {how}")
 
     def _arrange(self, pattern: Path, files: Sequence[Path]) -> list[Path]:
         return [*files] if self._layout.files == "trajectories" else in_order(pattern, files)
