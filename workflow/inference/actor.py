@@ -260,7 +260,8 @@ def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transfor
         if TARGET in stage.makes() and (names := parameter_names([stage])):
             absent = not frame.parameters.keys() >= {*(names[0] or ())}
         elif stage.makes():
-            absent = not present >= {*chains.required_records([stage]), *takes}
+            mandatory = chains.missing_records([stage], available=())
+            absent = not present >= {*mandatory, *takes}
         else:
             absent = bool((species and species not in present) or (takes and not takes & present))
         if not absent or chains.has_static(stage, frame):

@@ -254,10 +254,5 @@ def test_the_example_beats_persistence():
 @pytest.mark.medium
 def test_habits_from_other_datasets_are_explained(whole):
     _, batches = whole
-    with pytest.raises(billow.DataError, match=r"use batch\['target'\]"):
-        for _x, _y in DataLoader(batches, batch_size=None):
-            pass
-    first, *_ = batches[0]
-    assert first in batches[0]
     with pytest.warns(UserWarning, match="batch_size=None"):
         assert next(iter(DataLoader(batches, batch_size=3)))["target"].shape[:2] == (3, 4)

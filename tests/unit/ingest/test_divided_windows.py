@@ -5,7 +5,6 @@ import json
 import logging
 from collections import Counter
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -24,7 +23,7 @@ from workflow.ingest.partition import ShardGroups, shards_of
 from workflow.ingest.sample_table import moments_by_box
 from workflow.ingest.scheduling import ordered
 from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
-from workflow.runtime.dispatcher import Dispatcher
+from workflow.runtime.dispatcher import Dispatcher, DriverContext
 from workflow.runtime.executor import InlineExecutor
 from workflow.types import Box, Dropped, Frame, Member
 from workflow.windows.division import Outline
@@ -135,7 +134,9 @@ class Windows:
         self.dispatcher = Dispatcher(self.executor)
         self.restarts = Mock()
         services = {"executor": self.executor, "dispatcher": self.dispatcher}
-        driver = SimpleNamespace(**services, journal=Mock(), restarts=self.restarts)
+        driver = DriverContext(
+            **services, journal=Mock(), ledger=Mock(), restarts=self.restarts, patience_s=60
+        )
         options = {"seed": 1, "groups": SERVERS, "actors": READERS, "timeout_s": 60}
         self.stages = ordered.OrderedStages(driver, chain, NORMALISER, **options)
         self.chain, self.large = chain, large

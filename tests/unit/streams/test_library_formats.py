@@ -13,6 +13,7 @@ from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import resolve_source
 from workflow.suggestion.inventory import take_inventory
 
+pytestmark = pytest.mark.medium
 FIELDS = heat(12, (6, 8))
 
 

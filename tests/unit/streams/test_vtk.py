@@ -22,6 +22,7 @@ from workflow.streams.vtk.purged import PurgedTimes
 from workflow.streams.vtk.remote import Remote, RemoteFile, VtkStore, graph_cache
 from workflow.types import StreamState
 
+pytestmark = pytest.mark.medium
 TIMES = [0.0, 0.5, 1.0, 1.5, 2.0, 2.5]
 
 
@@ -85,7 +86,6 @@ def test_ghost_cells_are_left_out_and_higher_order_nodes_are_joined(tmp_path):
     assert (frames[0].particles["mesh"], parts_of(frames[0])) == (9, 1)
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("suffix", [".vti", ".vtr", ".vts", ".vtk"])
 @pytest.mark.parametrize("on", ["point_data", "cell_data"])
 def test_a_regular_grid_becomes_fields(tmp_path, suffix, on):
@@ -176,7 +176,6 @@ def test_the_elements_of_nek5000_form_one_graph(tmp_path):
     assert parts_of(frames[0]) == 1
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("decomposed", [False, True])
 def test_an_openfoam_case_has_its_cells_and_boundary_faces(tmp_path, decomposed):
     case = files.write_case(tmp_path)
@@ -218,7 +217,6 @@ def write_output(form, folder, index):
     return folder / f"out_{index}.{form}"
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("form", ["case", "pvd", "vtu", "vtk"])
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_followed_solver_never_gives_half_an_output(tmp_path, form, crashes):
@@ -287,7 +285,6 @@ def test_without_pyvista_the_extra_is_named(tmp_path, monkeypatch):
         infer(tmp_path / "a.vtu")
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("flag", [1, 8])  # a ghost, and a refined cell
 @pytest.mark.parametrize("suffix", [".vti", ".vtu"])
 def test_no_value_of_a_ghost_or_refined_cell_is_read(tmp_path, flag, suffix):
@@ -302,7 +299,6 @@ def test_no_value_of_a_ghost_or_refined_cell_is_read(tmp_path, flag, suffix):
     np.testing.assert_array_equal(values[~np.isnan(values)], np.flatnonzero(is_own))
 
 
-@pytest.mark.medium
 def test_flags_and_magnitudes_are_left_out(tmp_path):
     outputs = {time: [plane(time)] for time in TIMES}
     for (mesh,) in outputs.values():
@@ -311,7 +307,6 @@ def test_flags_and_magnitudes_are_left_out(tmp_path):
     assert layout.points["mesh"].records.keys() == {"position", "u"}
 
 
-@pytest.mark.medium
 def test_a_crash_of_the_library_is_an_error_and_other_files_stay_open(tmp_path):
     file = RemoteFile(files.write_pvd(tmp_path, {time: [plane(time)] for time in TIMES}))
     with pytest.raises(DataError, match=r"bad\.vtu cannot be read: VTK has crashed"):
@@ -320,7 +315,6 @@ def test_a_crash_of_the_library_is_an_error_and_other_files_stay_open(tmp_path):
     np.testing.assert_allclose(values.ravel(), plane(1.0)["u"])
 
 
-@pytest.mark.medium
 def test_times_that_were_purged_before_they_were_read_are_counted(tmp_path):
     case = files.write_case(tmp_path)
     for time in (0, 1, 2):
@@ -333,7 +327,6 @@ def test_times_that_were_purged_before_they_were_read_are_counted(tmp_path):
         purged.require(3)
 
 
-@pytest.mark.medium
 def test_a_slip_patch_gets_a_warning(tmp_path, caplog):
     case = files.write_case(tmp_path)
     for file in [files.write_time(case, time) for time in (0, 1)]:
