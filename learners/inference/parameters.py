@@ -109,7 +109,7 @@ class ParameterInputs:
         """Warn of the last channels of an array, unless that would wait for a GPU."""
         if not isinstance(array, Tensor):
             array = np.asarray(array).real
-        elif not array.is_cpu:
+        elif not array.is_cpu or torch.overrides.has_torch_function((array,)):  # as in an export
             return
         with suppress(RuntimeError):  # under `torch.func`, a tensor has no values
             for row in array[(..., *[0] * (array.ndim - 2))].tolist():

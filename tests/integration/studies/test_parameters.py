@@ -128,3 +128,11 @@ def test_a_field_from_parameters_and_time_needs_no_array(tmp_path):
     assert model(parameters={"speed": 0.5}, time_s=[1, 2]) == pytest.approx(expected)
     with pytest.raises(billow.DataError, match="needs time_s"):
         model.predict({"speed": 0.5})
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
+def test_a_model_with_parameters_exports_as_torchscript(run, tmp_path):
+    billow.export(run, out=tmp_path / "model.pt", format="torchscript")
+    inputs = with_channel(states(1)[:2], [0.4, 0.7])
+    found = torch.jit.load(tmp_path / "model.pt")(torch.tensor(inputs)).detach()
+    np.testing.assert_allclose(found, billow.load_model(run)(inputs), atol=1e-4)
