@@ -49,8 +49,13 @@ class RankProbe:
         try:
             transport.connect(endpoints)
             return sorted([self._time(step) for step in range(1 + REPEATS)][1:])[REPEATS // 2]
-        finally:
-            transport.close()
+        except Exception:
+            self.leave()  # so that the other ranks stop waiting
+            raise
+
+    def leave(self) -> None:
+        """End the group. This fails the all-reduce of any rank that has not yet returned."""
+        self._transport.close()
 
     def _time(self, step: int) -> float:
         transport = self._transport

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -27,6 +28,7 @@ from workflow.runtime.ray_executor import RayExecutor
 
 VALUES = 2**23  # of the all-reduce
 CONNECT_S = 60.0
+SHOWN_ERRORS = 3
 
 
 def start_probe(**arguments: Any) -> Any:
@@ -117,9 +119,13 @@ def _all_reduces(
             endpoints = [endpoint for _, endpoint in results]
             calls = [executor.call(rank, "all_reduce", endpoints) for rank in ranks]
             results = results_of(executor, calls)
+            done = [rank for rank, (passed, _) in zip(ranks, results, strict=True) if passed]
+            results_of(executor, [executor.call(rank, "leave") for rank in done])
         what = f"{tested} between {among}{when}"
-        if errors := [why for passed, why in results if not passed]:
-            return Finding("cluster", "all-reduce", False, f"{what}: {errors[0]}")
+        if errors := Counter(why for passed, why in results if not passed):
+            # The first rank to fail knows the cause, and the others only that it has left.
+            rarest = sorted(errors, key=errors.__getitem__)[:SHOWN_ERRORS]
+            return Finding("cluster", "all-reduce", False, f"{what}: {'; '.join(rarest)}")
         size, took_s = 4 * VALUES, max(took_s for _, took_s in results)
         text = f"{what}: {size // 2**20} MiB at {size / took_s / 1e9:.3g} GB/s"
         return Finding("cluster", "all-reduce", True, text)

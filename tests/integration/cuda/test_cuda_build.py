@@ -158,7 +158,7 @@ def test_a_start_that_hangs_leads_to_gloo_at_its_second_failure(command):
 
 def test_nccl_that_starts_only_once_is_found_by_the_doctor_and_gets_new_processes(command):
     said = command("doctor", code=3, MOCK_NCCL="once", CUDA_VISIBLE_DEVICES="1,2")
-    assert re.search("after an abort: .*unhandled system error", said)
+    assert re.search("after an abort: .*unhandled system error", said), said
     said = command("run", "my.yaml", "learners.count=3", KILL, "--out", "run", MOCK_NCCL="once")
     assert "Starting all learners in new processes" in said
     assert summary_like_the_cpus("learners.count=3")["scheme"] == "nccl"
