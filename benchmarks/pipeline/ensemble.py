@@ -111,7 +111,7 @@ def faults(members: int) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
         tail = JournalTail(Path(folder))
         _, summary = launch(
-            _config(members, 0), out=folder, inline=False, observer=lambda _: nullcontext(watch)
+            _config(members, 0), out=folder, inline=False, observer=lambda *_: nullcontext(watch)
         )
     if summary["status"] != "ended" or not summary["ledger_closed"]:
         raise RuntimeError(f"The run failed: {summary['reason']}")

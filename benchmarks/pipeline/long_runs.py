@@ -93,7 +93,9 @@ def measured(
 
 
 @contextmanager
-def lengthened(events: list[Event], steps: int, folder: Path) -> Iterator[Callable[[], None]]:
+def lengthened(
+    events: list[Event], steps: int, folder: Path, plan: object
+) -> Iterator[Callable[[], None]]:
     """Start a run's journal with copies of REAL steps' events, which end at step -1."""
     with run_file(folder).open("wb") as file:
         for first in range(-steps, 0, REAL):

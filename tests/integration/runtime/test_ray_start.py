@@ -72,7 +72,7 @@ from workflow.driver.launch import launch
 printer = ray._private.worker.print_to_stdstream
 commands = set()
 
-def observe(folder):
+def observe(folder, plan):
     def note():
         with suppress(psutil.Error):
             commands.update(" ".join(child.cmdline()) for child in psutil.Process().children())
