@@ -16,6 +16,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 import yaml
 
+import billow
 from learners.optimizers import Adam
 from tests.support.runs import small_config
 from workflow import compat, plugins
@@ -163,6 +164,16 @@ def test_a_subclass_overrides_a_method_under_either_name(renamed_module, name):
     subclass = type("Opposite", (renamed_module.Rule,), {name: opposite})
     assert subclass(liars=1).bears(2)
     assert subclass(liars=1).tolerates(2)
+
+
+def test_a_dataclass_derived_from_batch_takes_the_old_keyword():
+    @dataclass(frozen=True, kw_only=True)
+    class Weighted(billow.Batch):
+        weight: float
+
+    keys = (billow.Key("main", 3, 0),)
+    batch = Weighted(step=0, part=0, arrays={}, rows=keys, from_now=1, seed=0, weight=2.0)
+    assert (batch.sample_keys, batch.rows, batch.weight) == (keys, keys, 2.0)
 
 
 def test_old_config_keys_work_in_python_and_are_not_written(tmp_path):

@@ -58,7 +58,7 @@ def _adapt_class(cls: Any, renamed: Mapping[str, str]) -> None:
     is_native = renamed.keys() <= inspect.signature(cls.__init__).parameters.keys() and not own
     constructor = _adapt_constructor(cls)
     if own is None:  # a class has several entries if it has several paths
-        _adapt_future_subclasses(cls)
+        _adapt_future_subclasses(cls, constructors=is_dataclass(cls) and is_native)
         if is_dataclass(cls) and not is_native:  # or each training step would come here
             _adapt_generated_constructors(cls)
     if is_dataclass(cls) and "__new__" in vars(cls):
@@ -92,13 +92,16 @@ def _adapt_constructor(cls: Any) -> Callable[..., Any]:
     return constructor
 
 
-def _adapt_future_subclasses(cls: Any) -> None:
+def _adapt_future_subclasses(cls: Any, *, constructors: bool) -> None:
     """Make what a subclass defines under an old name override the new name."""
     own_hook = vars(cls).get("__init_subclass__")
 
     def hook(subclass: Any, /, **options: Any) -> None:
         for old, new in getattr(cls, OLD_KEYWORDS).items():
             _override(subclass, old, new)
+        is_users = not subclass.__module__.startswith(("workflow.", "learners."))
+        if constructors and is_users and subclass.__new__ is object.__new__:
+            _adapt_generated_constructors(subclass)
         if own_hook is None:
             super(cls, subclass).__init_subclass__(**options)
         else:
@@ -132,7 +135,7 @@ def _adapt_generated_constructors(cls: Any) -> None:
     """
 
     def create(subclass: Any, /, *positional: Any, **keywords: Any) -> Any:
-        if subclass is not cls and not keywords.keys().isdisjoint(getattr(cls, OLD_KEYWORDS)):
+        if not keywords.keys().isdisjoint(getattr(cls, OLD_KEYWORDS)):
             _adapt_constructor(subclass)
         return super(cls, subclass).__new__(subclass)
 
