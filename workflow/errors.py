@@ -24,7 +24,7 @@ translated in the module that wraps the engine.
 
 from pathlib import Path
 
-MISPLACED = "it was given an excluded GPU"  # the message of a NodeLost that is no failure
+MISPLACED = "it was given an excluded GPU"  # the message of a DeliberateLoss
 NOT_STARTED = "its start was given up"  # begins another; the failure is reported by itself
 CONTEXT = "Note: "  # begins the notes of `add_context`
 
@@ -74,6 +74,10 @@ class StreamTimeout(StreamError):
 
 class NodeLost(BillowError):
     """An actor died or was killed."""
+
+
+class DeliberateLoss(NodeLost):
+    """Billow ends an actor that has not failed, so its replacement is not counted as a restart."""
 
 
 class DeviceFailed(NodeLost):

@@ -35,7 +35,7 @@ EVENTS = (
 )
 MOVED = "moved to another host"
 RENEWED = "all learners get new processes"
-# These begin the reasons for a loss that is no failure.
+# These begin the journal's reasons for a `DeliberateLoss`.
 DELIBERATE = (MOVED, MISPLACED, NOT_STARTED, RENEWED)
 TIMEOUT = re.compile(r"^unresponsive|^stalled for|killed after no response")
 # Replacements that are deliberate, or follow from a fault that is reported by itself

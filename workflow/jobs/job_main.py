@@ -24,6 +24,7 @@ from workflow.config.loader import read_config
 from workflow.errors import (
     BillowError,
     ClusterLost,
+    DeliberateLoss,
     DeviceFailed,
     NodeLost,
     PayloadLost,
@@ -46,7 +47,7 @@ MAX_FRUITLESS = 3  # consecutive starts that may end without a new checkpoint
 STARTS = "job/starts"  # a line per start: the job's ID and the checkpoint that it began with
 POLL_S = 0.1
 # A run that fails with one of these errors may go on with new processes.
-INFRASTRUCTURE = (ClusterLost, DeviceFailed, NodeLost, PayloadLost, QuorumError)
+INFRASTRUCTURE = (ClusterLost, DeliberateLoss, DeviceFailed, NodeLost, PayloadLost, QuorumError)
 
 
 class Supervisor:

@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from workflow.diagnosis.collector import DELIBERATE
-from workflow.errors import BillowError, NodeLost
+from workflow.errors import BillowError, DeliberateLoss, NodeLost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, ProcessInfo, result_of
 from workflow.state.journal import ACTORS, Journal
 from workflow.state.ledger import Ledger
@@ -199,11 +198,11 @@ class RestartBudget:
     def count(self) -> int:
         return sum(self.by_node.values())
 
-    def note(self, name: str, why: str) -> None:
+    def note(self, name: str, why: object) -> None:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
-        if why.startswith(DELIBERATE):
+        if isinstance(why, DeliberateLoss):
             return
-        cause = why.removeprefix(f"{name}: ")
+        cause = str(why).removeprefix(f"{name}: ")
         log.warning("%s was lost: %s", name, cause, extra={"kind": f"lost {name}"})
         self.by_node[name] = self.by_node.get(name, 0) + 1
         now = self.clock()
@@ -260,7 +259,7 @@ class DriverContext:
         facts["learner" if node.kind == "learner" else "node"] = node.name
         self.journal.write(f"{ACTORS[node.kind]}/lost", why=str(why), **facts)
         if counts:
-            self.restarts.note(node.name, str(why))
+            self.restarts.note(node.name, why)
 
 
 def on_actor_lost(lose: Fail) -> Fail:

@@ -18,7 +18,7 @@ from dataclasses import InitVar, dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from workflow.arrays.stored import LocalSource, Source
-from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
+from workflow.errors import BillowError, DeviceFailed, IterationSkipped, NodeLost, PayloadLost
 from workflow.process.recipes import invoke
 from workflow.utils.backoff import Backoff
 from workflow.utils.device_errors import is_device_error
@@ -397,6 +397,7 @@ class InlineExecutor:
             plain = unflatten([self.fetch(a) for a in flat], spans)
             returned = invoke(getattr(node.engine, method), plain)
         except Exception as e:  # deferred to `result`, as for a remote call
+            self._worked |= isinstance(e, IterationSkipped)
             return ActorFuture(
                 node=node, method=method, reference=_Raised(e), payloads=(_Raised(e),) * payloads
             )
@@ -421,6 +422,7 @@ class InlineExecutor:
         try:
             returned = getattr(node.engine, method)(*arguments)
         except Exception as e:  # deferred to `result`, as for a remote call
+            self._worked |= isinstance(e, IterationSkipped)
             return ActorFuture(node=node, method=method, reference=_Raised(e), payloads=())
         result, *rest = returned or (None,)
         results = [result] if returned else None

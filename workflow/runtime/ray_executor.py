@@ -35,6 +35,7 @@ from workflow.errors import (
     MISPLACED,
     ClusterLost,
     ConfigError,
+    DeliberateLoss,
     MachineLimit,
     NodeLost,
     PayloadLost,
@@ -763,7 +764,7 @@ class RayExecutor:
         except ray.exceptions.RayActorError as e:
             self._helpers.forget(call.node)
             if reason := self._starting.reason(call.node):
-                raise NodeLost(reason) from e
+                raise DeliberateLoss(reason) from e
             if getattr(e, "actor_init_failed", False):
                 raise self._start_failure(call.node, str(e)) from e
             raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
@@ -774,7 +775,7 @@ class RayExecutor:
             call.node.gpus = value.gpus
             if value.misplaced:
                 self._placeholders.add(call.node)
-                raise NodeLost(MISPLACED)
+                raise DeliberateLoss(MISPLACED)
             self._note_node(call.node, value.node_id)
         if isinstance(call, _Move):
             for source, copy in zip(call.sources, call.payloads, strict=True):

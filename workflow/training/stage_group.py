@@ -140,7 +140,7 @@ class EvaluatorGroup(LearnerGroup):
                 self.recover()
             self._dispatcher.forget(member.behind)
             self._driver.lost(node, error, counts=False, step=self.steps)
-            self._restart(EVALUATOR, str(error))
+            self._restart(EVALUATOR, error)
 
     def _rejoin(self, member: LearnerMember) -> None:
         self._join(member, "")

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.fake_clock import FakeClock
-from workflow.errors import BillowError, CheckpointError, NodeLost
+from workflow.errors import BillowError, CheckpointError, DeliberateLoss, IterationSkipped, NodeLost
 from workflow.ingest.messages import FeedUpdate, MemberResult
 from workflow.runtime.dispatcher import Dispatcher, RestartBudget, on_actor_lost
 from workflow.runtime.executor import (
@@ -171,10 +171,26 @@ def test_who_cannot_do_what_any_node_can_ends_the_run_unless_it_died():
         failed(CheckpointError("torn"))
 
 
+@pytest.mark.parametrize(("way", "options"), [("call", {}), ("gather", {"most": 1})])
+@pytest.mark.parametrize("skips", [True, False])
+def test_an_inline_reader_does_not_pause_after_a_skipped_output(monkeypatch, way, options, skips):
+    class Reader:
+        def poll(self):
+            if skips:
+                raise IterationSkipped("it was deleted")
+
+    executor, pauses = InlineExecutor(), []
+    monkeypatch.setattr("time.sleep", pauses.append)
+    reader, _ = executor.start("reader", "transform", Reader, {})
+    executor.wait([getattr(executor, way)(reader, "poll", payloads=0, wait_s=1, **options)], 1)
+    assert len(pauses) == (0 if skips else 1)
+
+
 def test_restarts_are_counted_by_node_and_limited():
     restarts = RestartBudget(limit=2, progress=itertools.count().__next__)
     restarts.note("a", "x")
-    restarts.note("b", "x")
+    restarts.note("b", NodeLost("moved to another host"))
+    restarts.note("c", DeliberateLoss("in any words"))
     assert restarts.by_node == {"a": 1, "b": 1}
     with pytest.raises(NodeLost, match="after 2 restarts"):
         restarts.note("a", "killed")

@@ -10,7 +10,7 @@ from workflow.diagnosis.collector import MOVED
 from workflow.diagnosis.kinds import NETWORK
 from workflow.diagnosis.report import Incident
 from workflow.driver.context import RunContext
-from workflow.errors import NodeLost
+from workflow.errors import DeliberateLoss
 from workflow.runtime.executor import ActorHandle
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Remedies:
                 return
 
     def _movable(self) -> Iterator[tuple[ActorHandle, Callable[[], None]]]:
-        run, why, avoided = self._run, NodeLost(MOVED), self._executor.avoided
+        run, why, avoided = self._run, DeliberateLoss(MOVED), self._executor.avoided
         moves: dict[ActorHandle, Callable[[], None]] = {}
         if len(run.learners.members) > 1:
             moves |= {m.node: partial(run.learners.lose, m.node, why) for m in run.learners.able()}

@@ -621,7 +621,7 @@ class IngestCoordinator:
             hosts={name: other.host for name, other in candidates.items()},
             rereads=rereads,
         )
-        self._driver.restarts.note(reader.name, str(error))
+        self._driver.restarts.note(reader.name, error)
         if is_replaced:
             self.admit(reader.name)
         self._dispatch_reads()  # iterations that others hold may have been waiting for it
@@ -665,7 +665,6 @@ class IngestCoordinator:
         if not isinstance(error, IterationSkipped):
             reader.unreadable += 1
         reader.unreadable_total += 1
-        reader.empty = False  # or it would pause after each, and never catch up
         order = self.in_flight.order
         is_new = reader.unreadable_total > order.unreadable_count  # to all readers
         if is_new and str(error) != self._last_skipped:

@@ -148,7 +148,7 @@ class MemberIngest(IngestCoordinator):
                 self._to_repeat[published.member.index, published.position] = pending
         counts_against_member = self._actors_compute and feeds and reader.opened
         if not counts_against_member:
-            self._driver.restarts.note(reader.name, str(error))
+            self._driver.restarts.note(reader.name, error)
         if not self.status.over():
             replacement = self._spawn(reader.name)
             replacement.joined_late = True

@@ -24,10 +24,11 @@ from collections.abc import Callable, Mapping, Set
 from functools import partial
 from typing import Any
 
-from workflow.diagnosis.collector import DELIBERATE, RENEWED
+from workflow.diagnosis.collector import RENEWED
 from workflow.errors import (
     BillowError,
     ConfigError,
+    DeliberateLoss,
     DeviceFailed,
     PayloadLost,
     QuorumError,
@@ -120,7 +121,7 @@ class LearnerGroup(LearnerRegistry):
         self._resumed_state: Any = None  # a reference
         self._initial_state_requested = False
         self._closing = False
-        self._unreplaced: list[tuple[str, str]] = []  # (name, reason) of those lost after `close`
+        self._unreplaced: list[tuple[str, object]] = []  # (name, reason), if lost after `close`
         for name in names:
             self._spawn(name)
 
@@ -297,7 +298,7 @@ class LearnerGroup(LearnerRegistry):
         self._agreement.forget_all()
         for member in [*self.members.values()]:
             if not member.starting:
-                self._replace(member.node, f"{RENEWED}, because {why}", points=0)
+                self._replace(member.node, DeliberateLoss(f"{RENEWED}, because {why}"), points=0)
 
     def invalidate(self, names: Set[str]) -> None:
         """Have learners copy a peer's state, as soon as they respond, before they train again."""
@@ -421,8 +422,7 @@ class LearnerGroup(LearnerRegistry):
             if member is not None and not member.discarded:  # otherwise `reproducer` decides
                 self.blame(node, f"its GPU raised an error: {error}")
         else:
-            why = str(error)
-            self._replace(node, why, points=0 if why.startswith(DELIBERATE) else LOSS)
+            self._replace(node, error, points=0 if isinstance(error, DeliberateLoss) else LOSS)
 
     def failed(self, node: ActorHandle, error: Exception) -> None:
         if isinstance(error, BillowError):
@@ -451,7 +451,7 @@ class LearnerGroup(LearnerRegistry):
             self.blame(member.node, why)
 
     def _replace(
-        self, node: ActorHandle, why: str, *, points: int, whole_host: bool = False
+        self, node: ActorHandle, why: object, *, points: int, whole_host: bool = False
     ) -> None:
         """Kill a learner, add points to its `FaultRecord`, and restart or exclude it."""
         member = self.member_of(node)
@@ -467,7 +467,7 @@ class LearnerGroup(LearnerRegistry):
         dispensable = len(self.members) >= self._least
         keeps_failing = points >= LIMIT or self._faults.stands_out(node.name, self.members)
         if keeps_failing and (dispensable or points > LOSS):
-            self._exclude(node, why, whole_host=whole_host, dispensable=dispensable)
+            self._exclude(node, str(why), whole_host=whole_host, dispensable=dispensable)
         if node.name not in self.excluded:
             self._restart(node.name, why)
 
@@ -501,7 +501,7 @@ class LearnerGroup(LearnerRegistry):
 
     # ------------------------------------------------------------ joining
 
-    def _restart(self, name: str, why: str) -> None:
+    def _restart(self, name: str, why: object) -> None:
         self._driver.restarts.note(name, why)
         self._spawn(name)
 

@@ -303,4 +303,4 @@ def remove_lost_reducer(
     """Kill a failed reducer, journal the failure and count the restart."""
     driver.executor.kill(node)
     driver.journal.write("reducer/lost", node=node.name, why=str(error), step=step)
-    driver.restarts.note(node.name, str(error))
+    driver.restarts.note(node.name, error)
