@@ -103,6 +103,7 @@ def config(contact: Path, case: Case) -> dict[str, Any]:
         "learners": {
             "count": case.nodes * case.learners,
             "timeout_s": 600,
+            "checkpoint_every": ROUND,
             "model": {"use": "learners.supervised:Supervised", "network": network},
             "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.01},
         },

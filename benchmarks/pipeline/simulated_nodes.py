@@ -105,6 +105,7 @@ class LearnerHost:
         self._learner: Any = None
         self._ends_at: dict[int, float] = {}  # by the number of blocks before it
         self._blocks = Counter[str]()  # that each learner has received
+        self._relayed: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by learner and number
 
     async def start(
         self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
@@ -126,6 +127,12 @@ class LearnerHost:
         await self._finish_blocks(name)
         return result
 
+    async def invoke_once(self, name: str, order: tuple[int, Any], *payloads: Any) -> Any:
+        number, inner = order
+        if (name, number) not in self._relayed:
+            self._relayed[name, number] = asyncio.create_task(self.invoke(name, inner, *payloads))
+        return await self._relayed[name, number]
+
     async def _finish_blocks(self, name: str) -> None:
         await asyncio.sleep(self._ends_at.get(self._blocks[name] - 1, 0.0) - time.monotonic())
 
@@ -137,7 +144,7 @@ class RelayHost:
         self._relays: dict[str, relays.Relay] = {}
 
     def ready(self, name: str) -> int:
-        self._relays[name] = relays.Relay()
+        self._relays.setdefault(name, relays.Relay())
         return os.getpid()
 
     def forward(self, name: str, *arguments: Any) -> Any:
@@ -163,15 +170,21 @@ def _member(host: Any, name: str, *methods: str) -> SimpleNamespace:
 
 
 class CountingRelays(relays.Relays):
-    """Counts each request to a relay as a call with two results."""
+    """Counts each request to a relay as a call, and so each direct copy of a relayed call."""
 
     def __init__(self, start: Callable[[str], Any], counts: Counter[str]) -> None:
         super().__init__(start)
         self._counts = counts
 
     def send(self, *arguments: Any, **options: Any) -> list[relays.RelayedCall]:
-        self._counts.update(calls=1, objects=2)
+        self._counts.update(calls=1, objects=1)
         return super().send(*arguments, **options)
+
+    def send_directly(self, node: ActorHandle, until: relays.RelayedCall | None = None) -> None:
+        unsent = [call for call in self._relayed.get(node, ()) if call.direct is None]
+        super().send_directly(node, until)
+        copies = sum(call.direct is not None for call in unsent)
+        self._counts.update(calls=copies, objects=copies)
 
     def _busy(self, nodes: Any) -> set[ActorHandle]:
         busy = super()._busy(nodes)
@@ -224,7 +237,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
         host = self._hosts.get(kind)
         if host is None or name in FIRST_NODE:
             return super().start(name, kind, factory, arguments, **options)
-        methods = ["invoke", "about", "gather"] if kind == "transform" else ["invoke", "about"]
+        methods = ["invoke", "about", "invoke_once" if kind == "learner" else "gather"]
         node = ActorHandle(name=name, kind=kind, engine=_member(host, name, *methods))
         reference = host.start.remote(name, factory, dict(arguments))
         return node, ActorFuture(node=node, method="start", reference=reference, payloads=())

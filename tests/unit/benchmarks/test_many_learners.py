@@ -1,0 +1,23 @@
+"""The simulated cluster must keep up with the interfaces of the actors that it stands in for."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.unchanged import ROOT
+
+MEASURE = """
+from benchmarks.pipeline import many_learners
+many_learners.ROUND = 50
+costs = many_learners.measure(many_learners.Case(2), rounds=1)
+assert "relay" in costs and 0 < costs["calls"] < 16, costs
+"""
+
+
+@pytest.mark.slow
+def test_a_step_of_sixteen_learners_takes_fewer_calls_through_relays():
+    command = [sys.executable, "-c", MEASURE]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert "asked directly" not in done.stderr
