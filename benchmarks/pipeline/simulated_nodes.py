@@ -14,7 +14,7 @@ import asyncio
 import math
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -105,7 +105,7 @@ class LearnerHost:
         self._learner: Any = None
         self._ends_at: dict[int, float] = {}  # by the number of blocks before it
         self._blocks = Counter[str]()  # that each learner has received
-        self._relayed: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by learner and number
+        self._outcomes = defaultdict[str, relays.Outcomes](relays.Outcomes)  # by learner
 
     async def start(
         self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
@@ -129,9 +129,10 @@ class LearnerHost:
 
     async def invoke_once(self, name: str, order: tuple[int, Any], *payloads: Any) -> Any:
         number, inner = order
-        if (name, number) not in self._relayed:
-            self._relayed[name, number] = asyncio.create_task(self.invoke(name, inner, *payloads))
-        return await self._relayed[name, number]
+        task = self._outcomes[name].once(
+            number, lambda: asyncio.create_task(self.invoke(name, inner, *payloads))
+        )
+        return None if task is None else await task
 
     async def _finish_blocks(self, name: str) -> None:
         await asyncio.sleep(self._ends_at.get(self._blocks[name] - 1, 0.0) - time.monotonic())
