@@ -261,8 +261,8 @@ class NextStep(_FieldStage):
             if f"{GIVEN}/{record}" in arrays:
                 given[record] = arrays.pop(f"{GIVEN}/{record}")
         window = self.windows.add(frame, arrays.pop(NOW, None), given)
-        if isinstance(window, str):
-            return Dropped(key=frame.key, by="NextStep", reason=window)
+        if isinstance(window, Dropped):
+            return window
         inputs = window[: self.history]
         steps = window[self.history :]
         newest = steps[-1]
@@ -633,7 +633,7 @@ def _inspected(stage: object, frame: Frame, records: Sequence[str]) -> Frame | D
         if not max(abs(field.low), abs(field.high)) < MAX_VALUE:
             what = "no valid cell" if np.isnan(field.low) else f"values beyond {MAX_VALUE:g}"
             reason = f"non-finite: '{path}' has {what}"
-            return Dropped(key=frame.key, by=type(stage).__name__, reason=reason)
+            return Dropped(key=frame.key, by=type(stage).__name__, reason=reason, kind="non_finite")
     return frame
 
 

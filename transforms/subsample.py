@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from workflow.arrays.ranges import RangeSampling, all_equal
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.types import EMPTY_SPECIES, Array, Dropped, Frame
+from workflow.types import Array, Dropped, Frame
 
 BLOCK = 32  # weights per partial sum
 
@@ -92,7 +92,8 @@ class Subsample:
             return Dropped(key=frame.key, by="Subsample", reason=f"missing: species {self.species}")
         count = _count(frame.arrays, paths)
         if count == 0:
-            return Dropped(key=frame.key, by="Subsample", reason=f"{EMPTY_SPECIES} {self.species}")
+            reason = f"empty species {self.species}"
+            return Dropped(key=frame.key, by="Subsample", reason=reason, kind="empty")
         if count < self.particles and self.short == "drop":
             reason = f"short box: {count} of {self.particles} particles"
             return Dropped(key=frame.key, by="Subsample", reason=reason)

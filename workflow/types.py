@@ -24,8 +24,8 @@ from workflow.arrays.digests import digest_of
 from workflow.arrays.stored import is_stored
 
 Array = NDArray[Any]
+DropKind = Literal["defect", "non_finite", "error", "misdeclared", "empty", "no_window"]
 
-EMPTY_SPECIES = "empty species"  # starts the drop reason of a box in vacuum, which is no fault
 DIMENSIONLESS = (0.0,) * 7
 LENGTH = (1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0)
 MOMENTUM = (1.0, 1.0, -1.0, 0.0, 0.0, 0.0, 0.0)
@@ -403,11 +403,13 @@ class Dropped:
         key: The discarded box.
         by: Name of the component that discarded it.
         reason: Why it was discarded.
+        kind: What Billow acts on. "empty" and "no_window" are no faults of the data.
     """
 
     key: Key
     by: str
     reason: str
+    kind: DropKind = field(default="defect", compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)

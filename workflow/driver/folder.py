@@ -36,7 +36,7 @@ from workflow.state.journal import encode
 from workflow.state.plugin_code import copy_code, references
 from workflow.utils import saved_objects
 from workflow.utils.commands import FROM_PYTHON, billow_command
-from workflow.utils.files import dated_path
+from workflow.utils.files import dated_path, replacing
 
 PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
 
@@ -79,7 +79,8 @@ def _claim(folder: Path) -> bool:
 
 def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) -> None:
     """Write config.yaml and manifest.json. The manifest lists earlier starts of a resumed run."""
-    _write_atomically(folder / "config.yaml", dump_config(plan.config))
+    with replacing(folder / "config.yaml") as new:
+        new.write_text(dump_config(plan.config))
     copy_code(plan.config.model_dump(mode="json"), folder)
     plug_ins = {
         "producer": plan.producer,
@@ -127,17 +128,8 @@ def _starts(folder: Path) -> list[dict[str, Any]]:
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
     """Write JSON atomically, encoding non-finite numbers as the journal does."""
-    _write_atomically(path, json.dumps(json.loads(encode(value)), indent=2) + "\n")
-
-
-def _write_atomically(path: Path, text: str) -> None:
-    """Replace a file. Its previous content survives a full disk or a kill."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        temporary.write_text(text)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with replacing(path) as new:
+        new.write_text(json.dumps(json.loads(encode(value)), indent=2) + "\n")
 
 
 def _version(package: str) -> str | None:

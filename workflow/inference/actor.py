@@ -25,7 +25,7 @@ from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import for_trained_model
 from workflow.protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.types import Array, Dropped, Frame, Sample
+from workflow.types import Array, DropKind, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 from workflow.windows.steps import TARGET
 
@@ -58,7 +58,7 @@ class BoxResult:
         vortex_score: That of the predicted clouds; see `workflow.scoring.scores.vortex_score`.
         latent: The latent vector of its cloud.
         member: The index of its ensemble member.
-        reason: Why the box has no prediction, or "".
+        reason: Why the box has no prediction, or "". `kind` is as in `Dropped`.
         skipped_blocks: Residual blocks that were not computed.
         state_bytes: Size of the earlier outputs that the model used without a transfer.
     """
@@ -74,6 +74,7 @@ class BoxResult:
     latent: Array | None = None
     member: int | None = None
     reason: str = ""
+    kind: DropKind = "defect"
     skipped_blocks: int = 0
     state_bytes: int = 0
 
@@ -173,7 +174,7 @@ class InferenceActor:
 
         result = BoxResult()
         if isinstance(made, Dropped):
-            result.reason = made.reason
+            result = BoxResult(reason=made.reason, kind=made.kind)
         elif isinstance(made, Sample):
             result = self._score(state, made, skip_every)
             result.state_bytes = state.memories.size_bytes or _state_bytes(chain, made)
@@ -210,7 +211,7 @@ class InferenceActor:
 
     def _invalid(self, made: Sample | Frame | Dropped, given: Sample | Frame) -> str:
         """Return why a box's data is not finite, or has cells that the model cannot mask, or ""."""
-        if isinstance(made, Dropped) and made.reason.startswith("non-finite"):
+        if isinstance(made, Dropped) and made.kind == "non_finite":
             return made.reason
         if self._predictor.masks:
             return ""

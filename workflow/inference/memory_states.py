@@ -49,7 +49,7 @@ class MemoryStates:
             others = [other for other in states if other is not state]
             states[:] = [*others, _State(values, state.frames + 1)][-self._stride :]
         if state.frames < memory.frames:
-            return Dropped(key=sample.key, by="NextStep", reason=FILLING)
+            return Dropped(key=sample.key, by="NextStep", reason=FILLING, kind="no_window")
         whole = np.concatenate([state.values[0], inputs[channels:]])
         return replace(sample, arrays={**sample.arrays, INPUT: whole})
 

@@ -27,7 +27,6 @@ from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
 from workflow.utils.progress import Progress
-from workflow.windows import NO_WINDOW
 
 log = logging.getLogger(__name__)
 
@@ -86,12 +85,12 @@ class Summary:
                 scored = result.anomaly, number, box.index
                 self.worst = max(self.worst or scored, scored)
             if reason := result.reason:
-                new = reason not in self.reasons and len(self.reasons) < REASONS
-                if new and not reason.startswith(NO_WINDOW):
+                new = (reason, result.kind) not in self.reasons and len(self.reasons) < REASONS
+                if new and result.kind != "no_window":
                     log.warning(
                         "Iteration %d, box %d has no prediction: %s", number, box.index, reason
                     )
-                self.reasons[reason] += 1
+                self.reasons[reason, result.kind] += 1
 
     def text(self, *, with_actors: bool = True) -> str:
         """Return the report for the console."""
@@ -102,7 +101,7 @@ class Summary:
             f"{c['dropped']} outputs dropped",
             *(
                 f"{n} {'box' if n == 1 else 'boxes'} not scored: {reason}"
-                for reason, n in self.reasons.most_common(3)
+                for (reason, _), n in self.reasons.most_common(3)
             ),
         ]
         if with_actors:

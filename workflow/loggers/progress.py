@@ -8,6 +8,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from workflow.utils.files import replacing
+
 FOLDER = "loggers"  # in the run folder
 VERSION = 2
 
@@ -59,9 +61,8 @@ class LoggerProgress:
 
     def write(self, file: Path) -> None:
         """Replace a file atomically."""
-        partial = file.with_suffix(".partial")
-        partial.write_text(json.dumps({"version": VERSION, **asdict(self)}))
-        partial.replace(file)
+        with replacing(file) as new:
+            new.write_text(json.dumps({"version": VERSION, **asdict(self)}))
 
 
 def tracked_runs(folder: Path) -> list[tuple[str, str]]:

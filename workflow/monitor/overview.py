@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.lost_processes import LostProcesses, process_name
-from workflow.monitor.run_stats import RunStats, as_int, numbers, sanitise, step_of
-from workflow.state.journal import ACTORS, Event, number
+from workflow.monitor.run_stats import RunStats, numbers, sanitise, step_of
+from workflow.state.journal import ACTORS, Event, as_int, number
 
 CURVES = 64  # per chart
 PROCESSES = (*ACTORS.values(), "producer", "recorder")

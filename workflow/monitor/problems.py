@@ -9,9 +9,10 @@ from typing import Any, Literal, NamedTuple
 from workflow.diagnosis.report import Incident, stored_diagnosis
 from workflow.errors import DataError
 from workflow.monitor.overview import RunOverview
-from workflow.monitor.run_stats import EnsembleProgress, RunWarning, as_int, sanitise
+from workflow.monitor.run_stats import EnsembleProgress, RunWarning, sanitise
 from workflow.monitor.wording import counted
 from workflow.state.divergence import describe_divergence
+from workflow.state.journal import as_int
 from workflow.state.liveness import RunStatus
 from workflow.utils.credentials import hide_in_text
 

@@ -19,12 +19,12 @@ from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.problems import list_problems
 from workflow.monitor.run_data import EventTable, RunData
-from workflow.monitor.run_stats import as_int, sanitise
+from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
 from workflow.monitor.wording import OUTCOMES, counted, is_only_input, outcome_counts
 from workflow.state.divergence import describe_divergence
-from workflow.state.journal import number
+from workflow.state.journal import as_int, number
 from workflow.utils.credentials import hide_in_yaml
 
 LISTED_CHANGES = 20

@@ -19,7 +19,7 @@ from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_inpu
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
-from workflow.state.journal import ACTORS, Event, number
+from workflow.state.journal import ACTORS, Event, as_int, number
 from workflow.state.ledger import ByteCounts
 from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
@@ -634,11 +634,3 @@ def _count(event: Event) -> int:
     """Return the event's value as a count, defaulting to 1."""
     value = as_int(event.get("value"))
     return 1 if value is None else value
-
-
-def as_int(field: object) -> int | None:
-    """Convert a field to an integer; return None if it is non-numeric, non-finite or too large."""
-    if type(field) is int and -(2**53) < field < 2**53:
-        return field
-    value = number(field)
-    return int(value) if value is not None and abs(value) < 2**53 else None

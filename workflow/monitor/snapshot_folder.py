@@ -7,7 +7,6 @@ A rollback makes the newest snapshots useless, so older ones are kept too.
 from __future__ import annotations
 
 import logging
-import os
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -19,6 +18,7 @@ from workflow.monitor.snapshots import OtherVersion, SectionFormat, read_header,
 from workflow.state import forgetting, ledger
 from workflow.state.journal import Event
 from workflow.state.journal_reader import JournalTail
+from workflow.utils.files import replacing
 
 log = logging.getLogger(__name__)
 
@@ -147,18 +147,12 @@ class SnapshotFolder:
         return files
 
     def _write(self, file: Path, snapshot: Snapshot, tail: JournalTail) -> int:
-        temporary = file.with_name(f".{file.name}.{os.getpid()}")
-        try:
-            with temporary.open("xb") as out:
-                write_header(out, tail)
-                OVERVIEW_FORMAT.write(out, snapshot.overview)
-                if self._charts is not None and snapshot.charts is not None:
-                    self._charts.write(out, snapshot.charts, _shared(snapshot.overview))
-                size = out.tell()
-            temporary.replace(file)
-        finally:
-            temporary.unlink(missing_ok=True)
-        return size
+        with replacing(file) as new, new.open("xb") as out:
+            write_header(out, tail)
+            OVERVIEW_FORMAT.write(out, snapshot.overview)
+            if self._charts is not None and snapshot.charts is not None:
+                self._charts.write(out, snapshot.charts, _shared(snapshot.overview))
+            return out.tell()
 
     def _try_reading(self, file: Path, tail: JournalTail) -> Snapshot | None:
         try:

@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from workflow.monitor.curve import Sparkline
-from workflow.monitor.run_stats import RunStats, as_int, numbers, one_line, sanitise
+from workflow.monitor.run_stats import RunStats, numbers, one_line, sanitise
 from workflow.state.divergence import describe_divergence
-from workflow.state.journal import Event, number
+from workflow.state.journal import Event, as_int, number
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 
 COLOURS = {

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
-from workflow.state.journal import number
+from workflow.state.journal import as_int
 from workflow.windows.tracks import FILLING, HELD_OUT
 
 OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds "inputs"
@@ -39,9 +39,9 @@ def is_only_input(reason: object) -> bool:
 
 def outcome_counts(ledger: Mapping[str, Any]) -> dict[str, int]:
     """Return the frames of a summary's ledger for each of the `OUTCOMES`, tolerating damage."""
-    counts = {name: _whole(ledger.get(name)) for name in OUTCOMES}
+    counts = {name: as_int(ledger.get(name)) or 0 for name in OUTCOMES}
     if isinstance(reasons := ledger.get("reasons"), dict):
-        counts["inputs"] = sum(_whole(n) for why, n in reasons.items() if is_only_input(why))
+        counts["inputs"] = sum(as_int(n) or 0 for why, n in reasons.items() if is_only_input(why))
         counts["dropped"] -= counts["inputs"]
     return counts
 
@@ -58,8 +58,3 @@ def explain_metric(metric: str) -> str:
         **{score.name: score.definition for score in FIELD_SCORES},
     }
     return f"{kind} is {definitions[kind]}." if kind in definitions else ""
-
-
-def _whole(field: object) -> int:
-    value = number(field)
-    return int(value) if value is not None and abs(value) < 2**53 else 0

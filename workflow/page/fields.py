@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from workflow.monitor.field_previews import MAX_POINTS, PANELS
-from workflow.monitor.run_stats import as_int, sanitise, step_of
+from workflow.monitor.run_stats import sanitise, step_of
 from workflow.page.charts import Chart, ChartInfo, ImageChart, ProfileChart, parse_image
-from workflow.state.journal import Event, number
+from workflow.state.journal import Event, as_int, number
 
 MAX_CHARTS = 36
 MEANINGS = {

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow.monitor.run_stats import as_int, format_growth_rate, numbers, sanitise, step_of
+from workflow.monitor.run_stats import format_growth_rate, numbers, sanitise, step_of
 from workflow.page.charts import Chart, ImageChart, parse_image
-from workflow.state.journal import Event, number
+from workflow.state.journal import Event, as_int, number
 from workflow.types import Array
 
 PHASES = ("first quarter", "second quarter", "third quarter", "newest quarter")

@@ -14,7 +14,7 @@ from workflow.diagnosis.report import stored_diagnosis
 from workflow.errors import DataError
 from workflow.monitor.overview import FAULTS, RunOverview
 from workflow.monitor.problems import list_problems
-from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
+from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, is_only_input, outcome_counts
 from workflow.page import callbacks, fields, members, plasma
@@ -33,7 +33,7 @@ from workflow.page.charts import (
 )
 from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
 from workflow.state.divergence import describe_divergence
-from workflow.state.journal import RESUME, Event, number
+from workflow.state.journal import RESUME, Event, as_int, number
 from workflow.state.liveness import read_summary
 from workflow.utils.commands import billow_command
 from workflow.utils.credentials import hide_in_yaml

@@ -215,6 +215,14 @@ def number(value: object) -> float | None:
     return None
 
 
+def as_int(field: object) -> int | None:
+    """Convert a field to an integer; return None if it is non-numeric, non-finite or too large."""
+    if type(field) is int and -(2**53) < field < 2**53:
+        return field
+    value = number(field)
+    return int(value) if value is not None and abs(value) < 2**53 else None
+
+
 def _plain(value: Any) -> Any:
     """Convert a value that JSON does not support."""
     if isinstance(value, np.generic):

@@ -22,7 +22,7 @@ from workflow.ingest.partition import HeldOutSelector
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
 from workflow.suggestion.inventory import Inventory
-from workflow.types import Box, Dropped, Frame
+from workflow.types import Box, DropKind, Dropped, Frame
 
 FEW = 8  # outputs whose values are tried, if they give a sample
 
@@ -49,7 +49,7 @@ def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Coun
     with _without_window_warnings():
         for stamp in stamps:
             if stamp.member is None and stamp.iteration in selector.known:
-                counts.dropped["its step number is repeated"] += 1
+                counts.dropped["its step number is repeated", "defect"] += 1
                 continue
             if stamp.member is None:
                 held_out = selector.choose(stamp.iteration)
@@ -58,8 +58,8 @@ def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Coun
             stage.windows.held_out = held_out
             frame = Frame(stream="", box=box, arrays={}, **vars(stamp))
             window = stage.windows.add(frame, values, dict.fromkeys(given, values))
-            if isinstance(window, str):
-                counts.dropped[window] += 1
+            if isinstance(window, Dropped):
+                counts.dropped[window.reason, window.kind] += 1
             elif held_out:
                 counts.validation += 1
             else:
@@ -120,14 +120,14 @@ def _try_values(source: Inventory, config: Config) -> Counts:
     counts, pipeline = Counts(), Pipeline(chain, seed=config.seed)
     with closing(iterations):
         for iteration in islice(filter(None, iterations), len(source.stamps)):
-            reason = "it has none of the records"
+            why: tuple[str, DropKind] = "it has none of the records", "defect"
             for made in map(pipeline.sample, iteration.frames_with_data()):
                 if not isinstance(made, Dropped):
                     counts.training += 1
                     break
-                reason = made.reason
+                why = made.reason, made.kind
             else:
-                counts.dropped[reason] += 1
+                counts.dropped[why] += 1
             if counts.total >= FEW and counts.training:
                 break
     return counts
@@ -136,7 +136,7 @@ def _try_values(source: Inventory, config: Config) -> Counts:
 def _require_samples(source: Inventory, counts: Counts) -> None:
     if counts.training or not (source.recording.finished or counts.dropped.faults()):
         return
-    reasons = counts.dropped.faults() or counts.dropped.most_common()
+    reasons = counts.dropped.faults() or [(why, n) for (why, _), n in counts.dropped.most_common()]
     raise ConfigError(
         f"{source.path}: none of {counts.total} outputs would become a training sample."
         + "".join(f" {count} are dropped: {reason}." for reason, count in reasons[:3])

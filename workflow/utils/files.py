@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,17 @@ def dated_path(folder: Path, name: str) -> Path:
     base = f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
     names = itertools.chain([base], (f"{base}-{n}" for n in itertools.count(2)))
     return next(folder / each for each in names if not os.path.lexists(folder / each))
+
+
+@contextmanager
+def replacing(file: Path) -> Iterator[Path]:
+    """Yield a path to write, which then replaces `file`. That survives a full disk or a kill."""
+    temporary = file.with_name(f".{file.name}.{os.getpid()}")
+    try:
+        yield temporary
+        temporary.replace(file)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def save_arrays(

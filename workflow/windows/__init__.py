@@ -1,16 +1,7 @@
 """What depends on the order of a source's outputs: time windows, static fields and blow-ups."""
 
 from workflow.windows.period import TIME_TOLERANCE, Instant, ModelStep, OutputPeriod
-from workflow.windows.tracks import (
-    FILLING,
-    GAP,
-    GIVEN,
-    HELD_OUT,
-    NO_WINDOW,
-    NOW,
-    STACKED,
-    TimeWindows,
-)
+from workflow.windows.tracks import FILLING, GAP, GIVEN, HELD_OUT, NOW, STACKED, TimeWindows
 
 __all__ = [
     "FILLING",
@@ -18,7 +9,6 @@ __all__ = [
     "GIVEN",
     "HELD_OUT",
     "NOW",
-    "NO_WINDOW",
     "STACKED",
     "TIME_TOLERANCE",
     "Instant",

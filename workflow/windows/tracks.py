@@ -15,7 +15,7 @@ import numpy as np
 from workflow.arrays import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
-from workflow.types import Array, FieldSummary, Frame
+from workflow.types import Array, DropKind, Dropped, FieldSummary, Frame
 from workflow.windows.division import (
     MIN_FILL,
     Findings,
@@ -35,13 +35,14 @@ FORMAT = 3
 STACKED = "window:"  # starts the arrays of a frame that was stacked for its window
 NOW = f"{STACKED}now"  # its predicted fields
 GIVEN = f"{STACKED}given"  # followed by "/<record>"
-NO_WINDOW = "no time window"  # starts the drop reasons that are no fault
+NO_WINDOW = "no time window"
 FILLING = f"{NO_WINDOW}: too few consecutive outputs precede it"
 HELD_OUT = f"{NO_WINDOW}: its input is held out"
 NO_STEP = (
     f"{NO_WINDOW}: no interval between outputs has repeated yet (for irregular outputs, set "
     "NextStep's 'period', 'interval_s' or 'tolerance')"
 )
+MOVED = "the box has changed its place or size"
 GAP = (
     "it does not follow the previous output at the model's interval; if no output is missing, set "
     "NextStep's 'period', 'interval_s' or 'tolerance'"
@@ -133,7 +134,7 @@ class TimeWindows:
 
     def add(
         self, frame: Frame, values: Array | None, given: Mapping[str, Array] | None = None
-    ) -> list[Output] | str:
+    ) -> list[Output] | Dropped:
         """Return the window that ends with a frame, oldest first, or why there is none.
 
         Args:
@@ -152,21 +153,22 @@ class TimeWindows:
         reason = self._unconfirmed_fill(frame, place, given) or self._refusal(frame, place)
         if reason:
             self._interrupt(place)
-            return reason
+            invalid = self.no_masks and any(field.invalid for field in frame.summaries.values())
+            return _dropped(frame, reason, "non_finite" if invalid else "defect")
         fields = [self._given_at(frame, place, name, given.get(name)) for name in self._given]
         if values is None:
-            return f"{NO_WINDOW}: it has only given fields"
+            return _dropped(frame, f"{NO_WINDOW}: it has only given fields")
         arrays = []
         for field in fields:
             if isinstance(field, str):
                 self._interrupt(place)
-                return field
+                return _dropped(frame, field, "defect")
             arrays.append(field)
-        return self._window(place, now._replace(values=values, given=tuple(arrays)), frame.dt_s)
+        return self._window(place, now._replace(values=values, given=tuple(arrays)), frame)
 
-    def _window(self, place: Place, now: Output, dt_s: float) -> list[Output] | str:
+    def _window(self, place: Place, now: Output, frame: Frame) -> list[Output] | Dropped:
         """Append an output to its track. Return the window that it ends, or why there is none."""
-        track, reason = self._continued(place, now, dt_s)
+        track, reason = self._continued(place, now, frame.dt_s)
         longest = max(self.length, self.validation_length)
         kept = now
         if longest <= self.history + 1:  # only the given fields of targets are used
@@ -179,10 +181,10 @@ class TimeWindows:
         length = self.validation_length if now.held_out else self.length
         span = (length - 1) * self.stride  # outputs before this one
         if len(track) < span:
-            return reason
+            return _dropped(frame, reason, "defect" if reason in (GAP, MOVED) else "no_window")
         window = [*track[len(track) - span :], now][:: self.stride]
         if not now.held_out and any(output.held_out for output in window):
-            return HELD_OUT
+            return _dropped(frame, HELD_OUT)
         self._delivered = True
         return window
 
@@ -360,7 +362,7 @@ class TimeWindows:
             self._warn("mesh", f"A time window ends at time {now.at.time_s:g}: {OTHER_MESH}.")
             return (), f"{NO_WINDOW}: {OTHER_MESH}"
         if has_moved or last.values.shape != now.values.shape:
-            return (), "the box has changed its place or size"
+            return (), MOVED
         self.step = self.step.after(now.interval, last.interval, dt_s)
         if before is not None and before != self.step.known:
             log.warning(
@@ -567,6 +569,10 @@ def _is_of(path: str, record: str) -> bool:
 def _is_same(earlier: list[int], corner: list[int]) -> bool:
     """Compare two corners. In older checkpoints, that of any mesh is [0]."""
     return earlier == corner or (earlier == [0] and corner[0] == MESH)
+
+
+def _dropped(frame: Frame, reason: str, kind: DropKind = "no_window") -> Dropped:
+    return Dropped(key=frame.key, by="NextStep", reason=reason, kind=kind)
 
 
 def _corner(frame: Frame) -> list[int]:

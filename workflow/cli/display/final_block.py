@@ -15,7 +15,7 @@ from rich.text import Text
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.display.next_commands import next_commands, unreached_limit
 from workflow.errors import CheckpointError, DataError
-from workflow.monitor.run_stats import as_int, one_line, sanitise
+from workflow.monitor.run_stats import one_line, sanitise
 from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
 from workflow.monitor.wording import (
@@ -28,7 +28,7 @@ from workflow.monitor.wording import (
 )
 from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
-from workflow.state.journal import run_file
+from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled

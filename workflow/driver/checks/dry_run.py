@@ -225,7 +225,7 @@ def _produced(
 
 def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
     """Return a sample, or why there is none. Later frames may still yield samples in a run."""
-    chain, reason = plan.chain, "no readable frames"
+    chain, reason, kind = plan.chain, "no readable frames", ""
     pipeline = Pipeline(chain, seed=plan.config.seed)
     dropped: Frame | None = None
     windows = pipeline.windows
@@ -240,12 +240,12 @@ def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
                 if isinstance(outcome, Sample):
                     sizes.read_bytes = transferred_bytes([frame])
                     return outcome
-                reason = f"{outcome.by}: {outcome.reason}"
-                if isinstance(frame, Frame) and "Error: " in outcome.reason:
+                reason, kind = f"{outcome.by}: {outcome.reason}", outcome.kind
+                if isinstance(frame, Frame) and kind == "error":
                     dropped = frame
         if dropped is not None:
             _raise_cause(plan, dropped)
-    if "did not produce" in reason or "expected shape" in reason:
+    if kind == "misdeclared":
         raise ConfigError(f"The dry run failed in the transforms: {reason}.")
     return f"the first outputs gave no sample ({reason})"
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -236,9 +237,8 @@ def _apply_stages(
         result = _guarded(stage, frame, stage.apply, rng)
         if isinstance(result, Dropped):
             return result
-        defect = _output_defect(stage, result, fields)
-        if defect:
-            return Dropped(key=result.key, by=stage_name(stage), reason=defect)
+        if defect := _output_defect(stage, result, fields):
+            return defect
         frame = result
     return frame
 
@@ -259,27 +259,28 @@ def _guarded(
     except (ValueError, ArithmeticError) as e:  # DataError is a ValueError
         reason = f"{type(e).__name__}: {e}"[:MAX_REASON]
         log.warning("%s: frame dropped by %s: %s", frame.key, stage_name(stage), describe_error(e))
-        return Dropped(key=frame.key, by=stage_name(stage), reason=reason)
+        return Dropped(key=frame.key, by=stage_name(stage), reason=reason, kind="error")
 
 
 def _has_record(frame: Frame, record: str) -> bool:
     return record in frame.arrays or any(path.startswith(record + "/") for path in frame.arrays)
 
 
-def _output_defect(stage: Transform, frame: Frame, fields: Collection[str]) -> str:
-    """Describe an output that is missing, of the wrong shape or non-finite, or return ""."""
+def _output_defect(stage: Transform, frame: Frame, fields: Collection[str]) -> Dropped | None:
+    """Drop the frame if an output is missing, of the wrong shape or non-finite."""
+    drop = partial(Dropped, key=frame.key, by=stage_name(stage), kind="misdeclared")
     for name, shape in stage.makes().items():
         array = frame.arrays.get(name)
         if array is None:
-            return f"did not produce '{name}'"
+            return drop(reason=f"did not produce '{name}'")
         if not shapes_match(array.shape, shape):
-            return f"'{name}': expected shape {shape}, got {array.shape}"
+            return drop(reason=f"'{name}': expected shape {shape}, got {array.shape}")
         if name in fields:
             continue  # NaN marks their invalid cells
-        non_finite = stored.count_non_finite(array)
-        if non_finite:
-            return f"non-finite: {non_finite} of {array.size} values of '{name}'"
-    return ""
+        if non_finite := stored.count_non_finite(array):
+            reason = f"non-finite: {non_finite} of {array.size} values of '{name}'"
+            return drop(reason=reason, kind="non_finite")
+    return None
 
 
 def _is_view_of(array: Array, frame: Frame) -> bool:
@@ -331,15 +332,14 @@ def _to_sample(
         arrays[name] = array
         if not shapes_match(array.shape, shape):
             reason = f"'{name}': expected shape {shape}, got {array.shape}"
-        elif not stored.count_non_finite(array):
+            return Dropped(key=original.key, by="chain", reason=reason, kind="misdeclared")
+        if not stored.count_non_finite(array):
             continue
-        elif name not in fields:
-            reason = f"float32 overflow: '{name}'"  # it was finite before the conversion
-        elif masked and _has_valid_cells(array, len(original.box.extent) or 1):  # 1 for a graph
-            continue
-        else:
+        if name not in fields:  # it was finite before the conversion
+            return Dropped(key=original.key, by="chain", reason=f"float32 overflow: '{name}'")
+        if not (masked and _has_valid_cells(array, len(original.box.extent) or 1)):  # 1 for a graph
             reason = f"non-finite: '{name}' is infinite, or has a channel without valid cells"
-        return Dropped(key=original.key, by="chain", reason=reason)
+            return Dropped(key=original.key, by="chain", reason=reason, kind="non_finite")
     return Sample(
         stream=original.stream,
         iteration=original.iteration,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -35,9 +35,7 @@ class FieldCheck:
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         window = self.windows.add(frame, np.empty(0))
-        if isinstance(window, str):
-            return Dropped(key=frame.key, by="FieldCheck", reason=window)
-        return frame
+        return replace(window, by="FieldCheck") if isinstance(window, Dropped) else frame
 
 
 def with_field_check(chain: Sequence[Transform]) -> tuple[Transform, ...]:

@@ -27,20 +27,19 @@ from workflow.ingest.contracts import (
     with_known_units,
 )
 from workflow.protocols import Transform
-from workflow.types import Dropped, Frame, Sample
-from workflow.windows import NO_WINDOW
+from workflow.types import DropKind, Dropped, Frame, Sample
 
 log = logging.getLogger(__name__)
 
 REASONS = 3  # for dropping boxes, that are reported
 
 
-class DropReport(Counter[str]):
-    """The number of boxes without a sample, by reason."""
+class DropReport(Counter[tuple[str, DropKind]]):
+    """The number of boxes without a sample, by reason and kind."""
 
     def faults(self) -> list[tuple[str, int]]:
         """Return the reasons other than the start of a time window, the most common first."""
-        return [item for item in self.most_common() if not item[0].startswith(NO_WINDOW)]
+        return [(reason, n) for (reason, kind), n in self.most_common() if kind != "no_window"]
 
     def no_samples(
         self, where: object, chain: Sequence[Transform], has: Iterable[str]
@@ -52,7 +51,7 @@ class DropReport(Counter[str]):
             f"{where}: no frame produced a sample. The transforms need "
             f"{', '.join(chains.required_records(chain))}"
             + (f"; the source contains {contents}." if contents else ".")
-            + "".join(f" Most were dropped: {reason}." for reason, _ in self.most_common(1))
+            + "".join(f" Most were dropped: {reason}." for (reason, _), _ in self.most_common(1))
             + (" If the records are spread over several series, list them all." if lacks else "")
         )
 
@@ -141,7 +140,7 @@ class Pipeline:
         if isinstance(made, Frame):
             made = chains.run(self.stages(made), made, seed=self._seed)
         if isinstance(made, Dropped):
-            self.drops[made.reason] += 1
+            self.drops[made.reason, made.kind] += 1
         return made
 
     def samples(self, frames: Iterable[Frame | Dropped], records: set[str]) -> Iterator[Sample]:

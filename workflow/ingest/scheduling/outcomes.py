@@ -9,8 +9,7 @@ from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
-from workflow.types import EMPTY_SPECIES, Dropped, Key
-from workflow.windows import NO_WINDOW
+from workflow.types import DropKind, Dropped, Key
 
 log = logging.getLogger(__name__)
 
@@ -55,15 +54,14 @@ class OutcomeLog:
 
     def discarded(self, dropped: Sequence[Dropped]) -> None:
         """Record boxes that the driver drops without a result. The journal gets a line a reason."""
-        by_reason: dict[tuple[str, str], list[Key]] = {}
+        by_reason: dict[tuple[str, str, DropKind], list[Key]] = {}
         for item in dropped:
-            by_reason.setdefault((item.by, item.reason), []).append(item.key)
-        for (by, why), keys in by_reason.items():
+            by_reason.setdefault((item.by, item.reason, item.kind), []).append(item.key)
+        for (by, why, kind), keys in by_reason.items():
             self._ledger.dropped(keys, by=by, why=why)
-            intended = by in (BY_CHOICE, BY_STREAM_JOIN) or why.startswith(NO_WINDOW)
-            if not intended:
+            if by not in (BY_CHOICE, BY_STREAM_JOIN) and kind != "no_window":
                 self._warn_once(by, why, keys[0].iteration)
-                if not why.startswith(EMPTY_SPECIES):
+                if kind != "empty":
                     self.unusable += len(keys)
             self._journal.write(
                 "frame/dropped",

@@ -288,9 +288,7 @@ def start_reducer(
     node, call = start(name)
 
     def there(about: ProcessInfo) -> None:
-        node.pid = about.pid
-        node.host = about.host
-        driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
+        driver.started(node, about)
         joined(node)
 
     driver.dispatcher.expect(call, there, partial(lose, node))
@@ -301,6 +299,4 @@ def remove_lost_reducer(
     driver: DriverContext, node: ActorHandle, error: BillowError, *, step: int
 ) -> None:
     """Kill a failed reducer, journal the failure and count the restart."""
-    driver.executor.kill(node)
-    driver.journal.write("reducer/lost", node=node.name, why=str(error), step=step)
-    driver.restarts.note(node.name, error)
+    driver.lost(node, error, step=step)
