@@ -68,9 +68,8 @@ def test_b39_a_process_that_is_killed_for_its_memory_is_told_so_and_replaced(tmp
     if memory["MemAvailable"] < 8000:
         pytest.skip(f"wanted 8000 MiB that are free, got {memory['MemAvailable']:.0f}")
     threshold = (total - memory["MemAvailable"] + 2000) / total
-    greedy = (
-        f'{{use: "tests.support.greedy_stage:Greedy", most_mb: 6000, mark: {tmp_path / "mark"}}}'
-    )
+    use = "tests.support.plugins.greedy_stage:Greedy"
+    greedy = f'{{use: "{use}", most_mb: 6000, mark: {tmp_path / "mark"}}}'
     text = CONFIG.format(last=40, particles=400, more=f"\n    - {greedy}")
     summary, events = run(
         tmp_path,

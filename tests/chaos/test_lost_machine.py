@@ -12,8 +12,8 @@ from ray.cluster_utils import Cluster
 
 import workflow
 from benchmarks.streaming import frame_counts
-from tests.support import large_frames
 from tests.support.command_line import BILLOW
+from tests.support.plugins import large_frames
 from tests.support.runs import SMALL, small_config
 from workflow.runtime import ray_start
 from workflow.runtime.ray_private import fork_server

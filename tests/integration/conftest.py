@@ -3,7 +3,7 @@
 import pytest
 
 import billow
-from tests.support.bad_hardware import waves_config
+from tests.support.plugins.bad_hardware import waves_config
 
 
 @pytest.fixture(scope="session")

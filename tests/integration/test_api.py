@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import billow
-from tests.support.foreign_series import config_for, write_series
+from tests.support.sources.foreign_series import config_for, write_series
 from workflow.cli.app import main
 from workflow.config.examples import example_names
 from workflow.utils.install import install_command

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.support import graphs
+from tests.support.plugins import graphs
 from workflow.cli import main
 
 pytestmark = pytest.mark.slow

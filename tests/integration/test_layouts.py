@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 import billow
-from tests.support.array_files import heat, write_bp, write_cf, write_hdf5, write_vtx
+from tests.support.sources.array_files import heat, write_bp, write_cf, write_hdf5, write_vtx
 from workflow.cli import main
 from workflow.streams.layouts.spec import SourceLayout
 

@@ -10,7 +10,7 @@ import yaml
 import billow
 from learners.surrogate import load
 from tests.integration.test_layouts import command, generate
-from tests.support import vtk_files as files
+from tests.support.sources import vtk_files as files
 from workflow.errors import RunFailed
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import yaml
 
 import billow
 from tests.integration.test_layouts import command
-from tests.support import vtk_files as files
+from tests.support.sources import vtk_files as files
 from workflow.errors import ConfigError
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from learners import surrogate
-from tests.support.plain_torch import CONFIG
+from tests.support.plugins.plain_torch import CONFIG
 from tests.support.runs import run_in
 from workflow.cli.app import main
 from workflow.errors import DataError

@@ -11,7 +11,7 @@ import pytest
 
 import billow
 from tests.support.command_line import started
-from tests.support.foreign_series import LIGHT, MASS
+from tests.support.sources.foreign_series import LIGHT, MASS
 from workflow.driver.launch import load_plan
 from workflow.ingest import chain as chains
 from workflow.ingest.local.offline import read_frames

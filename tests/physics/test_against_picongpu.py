@@ -15,7 +15,7 @@ import pytest
 from producers.khi import KelvinHelmholtz
 from producers.solver import pic
 from producers.units import EPS0, C
-from tests.support.plasma import field, lattice, put
+from tests.support.sources.plasma import field, lattice, put
 
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi2d_32x64.npz"
 

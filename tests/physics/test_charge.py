@@ -12,7 +12,15 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import charge_density, current, divergence, field, make, particles, put
+from tests.support.sources.plasma import (
+    charge_density,
+    current,
+    divergence,
+    field,
+    make,
+    particles,
+    put,
+)
 
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

@@ -5,7 +5,7 @@ import pytest
 
 from producers.solver import pic
 from producers.solver.layout import LANES
-from tests.support.plasma import field, lattice, make, particles, put
+from tests.support.sources.plasma import field, lattice, make, particles, put
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import energy, make, put
+from tests.support.sources.plasma import energy, make, put
 
 pytestmark = pytest.mark.slow
 

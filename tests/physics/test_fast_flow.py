@@ -17,8 +17,8 @@ import pytest
 from producers import shear
 from producers.solver import pic
 from producers.solver.pic import Shape
-from tests.support.plasma import field, lattice, make, put
-from tests.support.shear_wave import FASTEST, PROTONS, ratio, wavenumber
+from tests.support.sources.plasma import field, lattice, make, put
+from tests.support.sources.shear_wave import FASTEST, PROTONS, ratio, wavenumber
 
 pytestmark = pytest.mark.slow
 

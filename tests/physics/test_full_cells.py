@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import make, particles, put
+from tests.support.sources.plasma import make, particles, put
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,15 @@ import pytest
 
 from producers import shear
 from producers.solver.pic import Pusher, Shape
-from tests.support.shear_wave import FASTEST, GAMMA, PAIRS, PROTONS, amplitudes, ratio, wavenumber
+from tests.support.sources.shear_wave import (
+    FASTEST,
+    GAMMA,
+    PAIRS,
+    PROTONS,
+    amplitudes,
+    ratio,
+    wavenumber,
+)
 
 pytestmark = pytest.mark.slow
 

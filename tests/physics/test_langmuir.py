@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import field, frequency, lattice, make, mode, put
+from tests.support.sources.plasma import field, frequency, lattice, make, mode, put
 
 ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 

@@ -12,7 +12,7 @@ import pytest
 
 from producers import units
 from producers.solver import pic
-from tests.support.plasma import field, make
+from tests.support.sources.plasma import field, make
 
 PLACES = np.array(list(units.YEE_POSITION.values()))  # of the six components, x, y, z [cells]
 STEP = 0.57

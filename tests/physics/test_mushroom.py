@@ -22,7 +22,7 @@ import pytest
 
 from producers import shear
 from producers.solver import pic
-from tests.support.plasma import field, lattice, make, mode, put
+from tests.support.sources.plasma import field, lattice, make, mode, put
 
 pytestmark = pytest.mark.slow
 

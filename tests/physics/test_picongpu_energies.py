@@ -23,7 +23,7 @@ from producers.khi import KelvinHelmholtz
 from producers.recording import Recording
 from producers.solver import pic
 from producers.units import EPS0, C
-from tests.support.plasma import put
+from tests.support.sources.plasma import put
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import make, particles, put
+from tests.support.sources.plasma import make, particles, put
 
 POSITRON = pic.Species(name="p", charge=1.0, mass=1.0)
 

@@ -16,7 +16,15 @@ import numpy as np
 import pytest
 
 from producers.radiation import Acceleration, Method
-from tests.support.charges import BACKWARD, TOTAL, bessel, circle, field_of, intensity, radiated
+from tests.support.sources.charges import (
+    BACKWARD,
+    TOTAL,
+    bessel,
+    circle,
+    field_of,
+    intensity,
+    radiated,
+)
 
 ORDERS = np.arange(1, 5)
 

@@ -26,7 +26,7 @@ from producers.radiation import (
     Window,
     coherence,
 )
-from tests.support.charges import TOTAL, crowd, expected, field_of, intensity
+from tests.support.sources.charges import TOTAL, crowd, expected, field_of, intensity
 from workflow.errors import DataError
 
 pytestmark = pytest.mark.slow

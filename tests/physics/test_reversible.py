@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import field, make, particles, put
+from tests.support.sources.plasma import field, make, particles, put
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import pytest
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from producers.solver import pic
-from tests.support.plasma import field, make, put
+from tests.support.sources.plasma import field, make, put
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

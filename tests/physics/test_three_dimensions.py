@@ -13,7 +13,7 @@ from producers.khi import KelvinHelmholtz
 from producers.shear import Perturbation
 from producers.solver import pic
 from producers.solver.pic import Shape
-from tests.support.plasma import field
+from tests.support.sources.plasma import field
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 
 from producers import shear
 from producers.solver import pic
-from tests.support.plasma import field, lattice, make, mode, put, shifted
+from tests.support.sources.plasma import field, lattice, make, mode, put, shifted
 
 BEAMS = (
     pic.Species(name="right", charge=-1.0, mass=1.0),

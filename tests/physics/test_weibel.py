@@ -21,7 +21,7 @@ import numpy as np
 import pytest
 
 from producers.solver import pic
-from tests.support.plasma import field, lattice, make, mode, put
+from tests.support.sources.plasma import field, lattice, make, mode, put
 
 pytestmark = pytest.mark.slow
 

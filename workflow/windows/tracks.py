@@ -36,6 +36,7 @@ STACKED = "window:"  # starts the arrays of a frame that was stacked for its win
 NOW = f"{STACKED}now"  # its predicted fields
 GIVEN = f"{STACKED}given"  # followed by "/<record>"
 NO_WINDOW = "no time window"
+# Stored ledgers and journals identify the next two by their text, which must therefore stay.
 FILLING = f"{NO_WINDOW}: too few consecutive outputs precede it"
 HELD_OUT = f"{NO_WINDOW}: its input is held out"
 NO_STEP = (

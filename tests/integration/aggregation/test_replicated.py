@@ -106,7 +106,7 @@ def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small, referen
     framed = run_small(
         *common,
         "reducer.copies=3",
-        "reducer.use=tests.support.faulty_reducers:Framer",
+        "reducer.use=tests.support.plugins.faulty_reducers:Framer",
         inline=True,
         name="f",
     )

@@ -55,7 +55,7 @@ def test_a_rule_by_distance_is_shared_out_too(run_small, rule):
 @pytest.mark.parametrize("rule", ["mean", "trimmed_mean", "krum"])
 def test_one_offer_of_another_size_is_set_aside_whoever_gets_it(run_small, rule):
     common = ("learners.count=4", f"reducer.rule={rule}", "limits.max_steps=5")
-    common += ("learners.use=tests.support.faulty_learners:Short",)
+    common += ("learners.use=tests.support.plugins.faulty_learners:Short",)
     one, two = (run_small(*common, f"reducer.count={n}", inline=True, name=f"{n}") for n in (1, 2))
     assert one.summary["updates_skipped"] == two.summary["updates_skipped"] == 0
     assert one.summary["weights_digest"] == two.summary["weights_digest"]

@@ -11,7 +11,7 @@ import pytest
 import billow
 from learners.learner import TorchLearner
 from producers.recording import Recording
-from tests.support.foreign_series import config_for, write_series
+from tests.support.sources.foreign_series import config_for, write_series
 from workflow.cli.app import main
 
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 import billow
-from tests.support.foreign_series import write_series
+from tests.support.sources.foreign_series import write_series
 from workflow.cli.app import main
 from workflow.driver.checks import dry_run
 from workflow.driver.launch import load_plan

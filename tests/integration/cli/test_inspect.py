@@ -3,7 +3,7 @@
 import pytest
 
 import billow
-from tests.support.foreign_series import RECORDS, write_series
+from tests.support.sources.foreign_series import RECORDS, write_series
 from workflow.cli.app import main
 from workflow.config.examples import EXAMPLES_FOLDER
 

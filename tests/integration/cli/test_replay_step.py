@@ -85,14 +85,14 @@ def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
         "limits.max_steps=2",
         "reducer.deadline_s=0.5",
         "learners.silent_s=0.5",
-        "learners.use=tests.support.faulty_learners:Absent",
+        "learners.use=tests.support.plugins.faulty_learners:Absent",
         inline=True,
     )
     assert [e["unverified"] for e in run.events("reduce/update")] == [["part-0"]] * 2
     config = run.folder / "config.yaml"
     config.write_text(
         config.read_text().replace(
-            "tests.support.faulty_learners:Absent", "learners.learner:TorchLearner"
+            "tests.support.plugins.faulty_learners:Absent", "learners.learner:TorchLearner"
         )
     )
     assert main(["replay-step", str(run.folder), "1"]) == 0

@@ -14,7 +14,7 @@ import ray
 import billow
 from learners.learner import TorchLearner
 from tests.support.command_line import started, wait_for_event, wait_until
-from tests.support.foreign_series import config_for, write_series
+from tests.support.sources.foreign_series import config_for, write_series
 from workflow.cli.app import main
 from workflow.process.signals import STOPS
 from workflow.state.liveness import run_status

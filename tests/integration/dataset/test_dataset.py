@@ -224,7 +224,10 @@ def test_ranks_get_different_samples_and_equally_many_batches(files):
     Path("configs.json").write_text(json.dumps(configs))
     with ExitStack() as stack:
         stack.enter_context(python("-c", LIVE_WRITER))
-        ranks = [stack.enter_context(python("-m", "tests.support.dataset_ranks", r)) for r in "01"]
+        ranks = [
+            stack.enter_context(python("-m", "tests.support.programs.dataset_ranks", r))
+            for r in "01"
+        ]
         assert [rank.wait(300) for rank in ranks] == [0, 0]
     results = [json.loads(Path(f"rank-{rank}.json").read_text()) for rank in "01"]
     for name in configs:

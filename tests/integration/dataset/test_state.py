@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import billow
 from tests.integration.dataset.test_dataset import PATTERN, config_of, python
-from tests.support.large_frames import BY_VALUE, write_config
+from tests.support.plugins.large_frames import BY_VALUE, write_config
 from tests.support.runs import SMALL
 from workflow.state.journal import read_journal
 
@@ -202,7 +202,7 @@ def test_the_fsdp_example_resumes_exactly_and_trains_like_an_unsharded_model():
             writer.write(step, {"E/x": np.sin(PATTERN + step), "B/z": np.cos(PATTERN + step)})
     torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--local-addr=127.0.0.1"]
     torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
-    with python(*torchrun, "-m", "tests.support.fsdp_ranks") as process:
+    with python(*torchrun, "-m", "tests.support.programs.fsdp_ranks") as process:
         try:
             assert process.wait(300) == 0
         finally:

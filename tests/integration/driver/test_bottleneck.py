@@ -7,7 +7,7 @@ import pytest
 
 import billow
 from tests.integration.dataset.test_dataset import python
-from tests.support.slow_parts import SECONDS, open_slow_stream
+from tests.support.plugins.slow_parts import SECONDS, open_slow_stream
 from workflow.cli.display.final_block import print_summary
 from workflow.state.bottleneck import STAGES
 
@@ -47,11 +47,11 @@ def config(tmp_path, monkeypatch, stage):
     if stage == "transfer":
         monkeypatch.setattr("workflow.driver.source.sources.open_stream", open_slow_stream)
     if stage == "transforms":
-        chain.insert(0, {"use": "tests.support.slow_stage:Slow", "seconds": SECONDS})
+        chain.insert(0, {"use": "tests.support.plugins.slow_stage:Slow", "seconds": SECONDS})
     if stage == "batches":
-        config["replay"]["draw"] = {"use": "tests.support.slow_parts:SlowDraw"}
+        config["replay"]["draw"] = {"use": "tests.support.plugins.slow_parts:SlowDraw"}
     if stage == "learners":
-        model["loss"] = {"use": "tests.support.slow_parts:slow_loss"}
+        model["loss"] = {"use": "tests.support.plugins.slow_parts:slow_loss"}
     with ExitStack() as stack:
         if stage == "simulation":
             stack.enter_context(python("-c", WRITER))

@@ -28,7 +28,13 @@ def killed(tmp_path_factory):
     place = tmp_path_factory.mktemp("killed")
     (place / "small.yaml").write_text(SMALL)
     folder = place / "runs" / "small"
-    command = [sys.executable, "-m", "tests.support.interrupted_run", place / "small.yaml", folder]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.support.programs.interrupted_run",
+        place / "small.yaml",
+        folder,
+    ]
     struck = subprocess.run(
         [*map(str, command), str(int(signal.SIGKILL)), "35", "--inline"],
         cwd=ROOT, start_new_session=True, capture_output=True, text=True,

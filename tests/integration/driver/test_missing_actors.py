@@ -69,7 +69,7 @@ def test_what_the_only_transform_computes_of_a_slow_simulation_is_not_given_up(r
     """It is silent for longer than the stream may be before each output, and then at once over."""
     config = slow_flow(last_step=4, pace_s=2.5)
     config["transforms"]["chain"].insert(
-        0, {"use": "tests.support.slow_stage:Slow", "seconds": 0.4}
+        0, {"use": "tests.support.plugins.slow_stage:Slow", "seconds": 0.4}
     )
     how = ("transforms.count=1", "source.stream.silence_s=0.5", "replay.rows=2", "replay.now=1")
     run = run_light(*how, text=yaml.safe_dump(config), inline=False)
@@ -79,7 +79,7 @@ def test_what_the_only_transform_computes_of_a_slow_simulation_is_not_given_up(r
 
 def test_boxes_that_are_computed_when_the_simulation_has_gone_are_not_given_up(run_light):
     slow = SMALL.replace(
-        "  chain:\n", '  chain:\n    - {use: "tests.support.slow_stage:Slow", seconds: 2}\n'
+        "  chain:\n", '  chain:\n    - {use: "tests.support.plugins.slow_stage:Slow", seconds: 2}\n'
     )
     few = ("source.producer.last_step=16", "replay.rows=2", "replay.now=1")
     run = run_light(*few, "source.stream.silence_s=0.8", text=slow, inline=False)

@@ -15,7 +15,7 @@ import yaml
 import billow
 from learners.learner import TorchLearner
 from learners.replay import Shard
-from tests.support.interrupted_run import strike
+from tests.support.programs.interrupted_run import strike
 from tests.support.runs import SMALL, run_in
 from workflow.cli.app import main
 from workflow.driver.checkpoints.resume import WENT_BY, find, prepare_folder
@@ -91,7 +91,15 @@ def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
     folder, inline = tmp_path / "run", ["--inline"] * (host == "--inline")
     stopped = strike(config, folder, signal.SIGINT, step=13, inline=bool(inline))
     assert (stopped.status, stopped.training.steps) == ("stopped", 13)
-    struck = ["-m", "tests.support.interrupted_run", config, folder, int(signal.SIGKILL), 35, host]
+    struck = [
+        "-m",
+        "tests.support.programs.interrupted_run",
+        config,
+        folder,
+        int(signal.SIGKILL),
+        35,
+        host,
+    ]
     killed = subprocess.run(
         [sys.executable, *map(str, struck)], cwd=ROOT, start_new_session=True, check=False
     )

@@ -10,7 +10,7 @@ from workflow.driver.checkpoints import resume
 from workflow.errors import RunFailed
 
 NEXT = {"use": "transforms.fields:NextStep", "records": ["u"]}
-OWN = {"use": "tests.support.erring:transform"}
+OWN = {"use": "tests.support.plugins.erring:transform"}
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +28,7 @@ def config(place):
     flag = {"flag": str(place / "broken")}
 
     def make(chain=(NEXT,), network=None, **fault):
-        network = network or {"use": "tests.support.erring:Net", **flag, **fault}
+        network = network or {"use": "tests.support.plugins.erring:Net", **flag, **fault}
         return {
             "source": {"contact": str(place / "u.bp5")},
             "transforms": {"chain": [stage | flag if stage is OWN else stage for stage in chain]},
@@ -123,7 +123,7 @@ def test_a_nan_loss_is_named_and_blames_no_learner(config, tmp_path, settings):
 def test_an_attacker_cannot_move_batch_norm_statistics(config, tmp_path, rule, settings):
     attack = "learners.attacks={1: {use: 'learners.attacks:Constant', value: -1000}}"
     settings = *settings, attack, "learners.count=3", f"reducer.rule={rule}"
-    network = {"use": "tests.support.erring:batch_norm"}
+    network = {"use": "tests.support.plugins.erring:batch_norm"}
     billow.run(config(network=network), *settings, out=tmp_path / "run", inline=True)
     state = resume.find(tmp_path / "run").state
     tracked, variance = (

@@ -14,7 +14,7 @@ import billow
 from learners.learner import TorchLearner
 from learners.replay import Shard
 from tests.integration.driver.test_checkpoint_safety import fail_once, names
-from tests.support.large_frames import write_config
+from tests.support.plugins.large_frames import write_config
 from tests.support.runs import run_in, use_single_steps
 from workflow.cli import main
 from workflow.driver.checkpoints import resume

@@ -10,8 +10,8 @@ import pytest
 
 import billow
 from tests.integration.ensemble.test_generators import SIX, config, same_result
-from tests.support import generators
 from tests.support.runs import use_single_steps
+from tests.support.sources import generators
 from transforms.fields import NextStep
 from workflow.ensemble import feeds
 from workflow.ensemble.design import MemberSpec
@@ -26,7 +26,7 @@ from workflow.streams.openpmd.step import StreamWarnings
 
 def feed_of(seed=3, **arguments):
     member = MemberSpec(index=0, parameters={}, seed=seed, held_out=False)
-    return ProducerFeed({"use": "tests.support.generators:changing", **arguments}, member)
+    return ProducerFeed({"use": "tests.support.sources.generators:changing", **arguments}, member)
 
 
 def outputs_of(feed):

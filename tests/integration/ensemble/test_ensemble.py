@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.support import ensemble_kit
+from tests.support.sources import ensemble_kit
 from workflow.driver.launch import load_plan
 from workflow.ensemble.design import Design
 from workflow.ensemble.feeds import open_layout
@@ -35,7 +35,7 @@ with billow.Writer(%r) as writer:
 
 
 def config(ramp=None, **ensemble):
-    producer = {"use": "tests.support.ensemble_kit:Ramp", **(ramp or {})}
+    producer = {"use": "tests.support.sources.ensemble_kit:Ramp", **(ramp or {})}
     network = {"use": "torch.nn:Conv1d", "in_channels": 2, "out_channels": 1, "kernel_size": 1}
     chain = [
         {"use": "transforms.fields:NextStep", "records": ["u"]},

@@ -11,8 +11,8 @@ import torch
 
 import billow
 from learners.supervised import Supervised
-from tests.support import generators
 from tests.support.runs import use_single_steps
+from tests.support.sources import generators
 from transforms.fields import NextStep
 from workflow.driver.checks.dry_run import dry_run
 from workflow.driver.folder import make_run_folder
@@ -63,7 +63,7 @@ def config(ensemble=None, network=None, **arguments):
 
 def frames(function, seed=7, **arguments):
     """Return the frames as a reader sees them."""
-    producer = build_producer({"use": f"tests.support.generators:{function}", **arguments})
+    producer = build_producer({"use": f"tests.support.sources.generators:{function}", **arguments})
     found = []
     for written in producer.iterations(seed, hosting=Hosting.INLINE):
         layout = build_layout(producer.series(), written, "variable_based")
@@ -140,7 +140,7 @@ def test_a_script_can_name_its_own_function(tmp_path, condition, expected):
 
 @pytest.mark.parametrize("reseed", [False, True])
 def test_generators_that_take_turns_have_their_own_global_state(reseed):
-    spec = {"use": "tests.support.generators:drawing", "reseed": reseed}
+    spec = {"use": "tests.support.sources.generators:drawing", "reseed": reseed}
     members = [build_producer(spec).iterations(s, hosting=Hosting.INLINE) for s in (1, 2, 1)]
     before, drawn = torch.get_rng_state(), []
     for (one,), (other,), (again,) in zip(*members, strict=True):

@@ -4,7 +4,7 @@ import pytest
 
 import billow
 from tests.integration.ensemble.test_generators import config
-from tests.support import generators
+from tests.support.sources import generators
 from workflow.utils import gpus
 
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support import gpu
-from tests.support.bad_hardware import waves_config
+from tests.support.plugins.bad_hardware import waves_config
 from tests.support.runs import SMALL
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -9,8 +9,8 @@ import pytest
 
 import billow
 from producers.recording import Recording
-from tests.support import foreign_series
-from tests.support.foreign_series import BOXES, config_for, write_series
+from tests.support.sources import foreign_series
+from tests.support.sources.foreign_series import BOXES, config_for, write_series
 from workflow.driver.launch import load_plan
 from workflow.ingest.local.offline import read_frames
 from workflow.ingest.scheduling.coordinator import IngestCoordinator

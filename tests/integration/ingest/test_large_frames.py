@@ -9,7 +9,7 @@ import pytest
 
 import billow
 from learners.replay import Shard
-from tests.support.large_frames import (
+from tests.support.plugins.large_frames import (
     BY_VALUE,
     FIELDS,
     FRAME_BYTES,

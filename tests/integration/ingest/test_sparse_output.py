@@ -5,7 +5,7 @@ import openpmd_api as io
 import pytest
 
 import billow
-from tests.support.foreign_series import config_for
+from tests.support.sources.foreign_series import config_for
 from workflow.ingest.messages import IterationInfo
 from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger

@@ -12,7 +12,7 @@ from torch import nn
 import billow
 from learners.surrogate import export
 from tests.integration.inference.cases import infer
-from tests.support.waves import wave
+from tests.support.sources.waves import wave
 from workflow.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 
@@ -96,7 +96,7 @@ def config(chain, source="train.bp5", network=UNET, **model):
 
 def everything():
     """An ensemble that uses all training options, and stops early."""
-    source = {"producer": {"use": "tests.support.waves:Waves"}, "ensemble": {"members": 6}}
+    source = {"producer": {"use": "tests.support.sources.waves:Waves"}, "ensemble": {"members": 6}}
     chain = [{**NEXT, "unroll": 2, "validation_unroll": 4}]
     settings = config(chain, source, noise=0.01, predict_change=True)
     settings["learners"] |= {"ema": 0.5, "checkpoint_every": 5, "keep_checkpoints": 1}
@@ -333,7 +333,9 @@ def test_large_masked_float64_frames_are_unrolled_by_reference_and_resumed(ray_s
     chain = [{**NEXT, "given": ["depth"], "unroll": 2}, {**HEATING, "time": True}]
     settings = config(chain, network={**UNET, "extra_channels": 3})
     settings["replay"]["batch_size"] = 2
-    copies = train(settings, "replay.use=tests.support.large_frames:CopyingShard", out="copies")
+    copies = train(
+        settings, "replay.use=tests.support.plugins.large_frames:CopyingShard", out="copies"
+    )
     train(settings, "limits.max_steps=4")
     assert any(Path("run").glob("checkpoints/*/frames/*.bin"))
     resumed = billow.resume("run", "limits.max_steps=null").summary

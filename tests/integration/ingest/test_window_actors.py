@@ -8,7 +8,7 @@ import pytest
 
 import billow
 from tests.integration.ingest.test_large_frames import CASES, outcome
-from tests.support.large_frames import TALL, write_config
+from tests.support.plugins.large_frames import TALL, write_config
 from tests.support.runs import run_in
 from workflow.ingest.scheduling.ordered import OrderedStages
 

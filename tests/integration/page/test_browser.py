@@ -16,7 +16,7 @@ import billow
 from tests.integration.research.test_callbacks import pictures, with_callbacks
 from tests.support.pages import page, write_run
 from tests.support.runs import run_in
-from tests.support.studies import study
+from tests.support.sources.studies import study
 from tests.support.telemetry import Cluster, delayed
 from workflow.monitor.thumbnails import decode_thumbnail, encode_thumbnail
 from workflow.state.journal import Journal, read_journal

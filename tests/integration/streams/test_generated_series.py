@@ -11,8 +11,8 @@ from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
 
 from benchmarks.streaming.against_openpmd_api import differences, read_by_openpmd_api
-from tests.support import generated_series as kit
-from tests.support import raw_series as bare
+from tests.support.sources import generated_series as kit
+from tests.support.sources import raw_series as bare
 from workflow import streams
 
 MANY = int(os.environ.get("BILLOW_EXAMPLES", "0"))

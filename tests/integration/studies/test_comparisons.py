@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import billow
-from tests.support.studies import NEXT, source, study
+from tests.support.sources.studies import NEXT, source, study
 from workflow.page.reader import PageReader
 from workflow.page.run_table import RunTable
 

@@ -5,7 +5,16 @@ import pytest
 import torch
 
 import billow
-from tests.support.studies import NEXT, SINGLE, SPEED, simulate, source, states, study, vrmse
+from tests.support.sources.studies import (
+    NEXT,
+    SINGLE,
+    SPEED,
+    simulate,
+    source,
+    states,
+    study,
+    vrmse,
+)
 from workflow.page.reader import PageReader
 
 pytestmark = pytest.mark.medium

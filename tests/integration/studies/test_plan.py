@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.support.studies import NEXT, SINGLE, SPEED, states, study
+from tests.support.sources.studies import NEXT, SINGLE, SPEED, states, study
 
 pytestmark = pytest.mark.medium
 
@@ -24,7 +24,8 @@ def schedule(name, arguments=""):
         (*SINGLE, "transforms.chain.0.unroll=2", "validation.every=7"),
         (
             *SINGLE,
-            "validation.data.source.producer={use: 'tests.support.studies:simulate', seed: 1}",
+            "validation.data.source.producer="
+            "{use: 'tests.support.sources.studies:simulate', seed: 1}",
         ),
     ],
     ids=["ensemble", "few members", "strided", "single", "unrolled", "fixed set"],

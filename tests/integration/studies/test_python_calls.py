@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import billow
-from tests.support.studies import study
+from tests.support.sources.studies import study
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.utils.commands import billow_command
 

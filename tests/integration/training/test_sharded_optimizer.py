@@ -6,7 +6,7 @@ import signal
 import numpy as np
 import pytest
 
-from tests.support.interrupted_run import strike
+from tests.support.programs.interrupted_run import strike
 from workflow.cli.app import main
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
@@ -60,7 +60,7 @@ def test_machines_on_which_a_step_differs_have_equal_weights_and_vote(run_small)
         "reducer.quorum=1",
         "reducer.redundancy=3",
         "reducer.tolerance=1e-4",
-        "learners.use=tests.support.faulty_learners:Drifting",
+        "learners.use=tests.support.plugins.faulty_learners:Drifting",
         "limits.max_steps=9",
     )
     apart = run_small(*three, inline=True, name="apart")

@@ -23,7 +23,7 @@ from workflow.runtime.executor import _Raised
 def model(network):
     return (
         "learners.model={use: 'learners.supervised:Supervised', inputs: [particles], "
-        f"target: particles, network: {{use: tests.support.staged_models:{network}}}}}"
+        f"target: particles, network: {{use: tests.support.plugins.staged_models:{network}}}}}"
     )
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.support.faulty_learners import Perjurer
+from tests.support.plugins.faulty_learners import Perjurer
 from workflow.errors import NodeLost
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 
-IMPOSTOR = "learners.use=tests.support.faulty_learners:Impostor"
+IMPOSTOR = "learners.use=tests.support.plugins.faulty_learners:Impostor"
 VOTES = ("replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
 
 
@@ -39,7 +39,7 @@ def test_what_the_dead_had_said_counts_where_only_a_liar_and_one_other_are_left(
 
     wanted = ("learners.count=3", "limits.max_steps=12", *VOTES)
     clean = run_small(*wanted, inline=True, name="clean")
-    perjurer = "learners.use=tests.support.faulty_learners:Perjurer"
+    perjurer = "learners.use=tests.support.plugins.faulty_learners:Perjurer"
     healed = run_small(*wanted, perjurer, inline=True, on_turn=lose, name="healed")
     assert healed.summary["weights_digest"] == clean.summary["weights_digest"]
     assert [e["learner"] for e in healed.events("learner/doubted")] == ["learner-0"]

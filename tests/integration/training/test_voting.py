@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.faulty_learners import Conspiring
+from tests.support.plugins.faulty_learners import Conspiring
 from workflow.errors import ConfigError, NodeLost
 from workflow.training.membership.learner_group import LearnerMember
 from workflow.training.voting import assignment
@@ -105,7 +105,7 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, ref
 @pytest.mark.medium
 def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_small, reference_run):
     clean = reference_run("replay.parts=1", SHORT)  # without votes
-    impure = "learners.use=tests.support.faulty_learners:Impure"
+    impure = "learners.use=tests.support.plugins.faulty_learners:Impure"
     four = run_small(*VOTES, "learners.count=4", SHORT, impure, inline=True, name="impure")
     assert four.summary["status"] == "ended", four.explain()
     assert four.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -125,7 +125,7 @@ def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
 
     five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", SHORT)
     clean = reference_run(*five)
-    use = "learners.use=tests.support.faulty_learners:Conspiring"
+    use = "learners.use=tests.support.plugins.faulty_learners:Conspiring"
     lied = run_small(*five, use, inline=True, on_turn=conspire, name="lied")
     assert lied.summary["weights_digest"] == clean.summary["weights_digest"], lied.explain()
     assert {name for name, _ in faults(lied)} <= {"learner-0", "learner-1"}
@@ -157,7 +157,7 @@ def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference
 
 
 def test_nobody_is_waited_for_where_no_gradient_is_a_number(run_small):
-    blind = ("learners.use=tests.support.faulty_learners:Blind", "limits.max_steps=6")
+    blind = ("learners.use=tests.support.plugins.faulty_learners:Blind", "limits.max_steps=6")
     run = run_small(*VOTES, *blind, inline=True)
     assert run.summary["training_steps"] == 6, run.explain()
     assert [e["step"] for e in run.events("reduce/skipped")] == [3]
@@ -205,7 +205,7 @@ def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run
 @pytest.mark.medium
 def test_unlike_machines_vote_within_a_tolerance_or_not_at_all(run_small):
     three = ("learners.count=3", "replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
-    unlike = "learners.use=tests.support.faulty_learners:Unlike"
+    unlike = "learners.use=tests.support.plugins.faulty_learners:Unlike"
     refused = run_small(*three, unlike, inline=True, name="refused")
     assert refused.summary["status"] == "failed"
     assert "the same software, processor and threads" in refused.summary["reason"]
@@ -221,7 +221,7 @@ def test_unlike_machines_vote_within_a_tolerance_or_not_at_all(run_small):
 
 def test_within_a_tolerance_a_forger_is_found_and_not_who_voted_like_it(run_small):
     votes = ("replay.parts=1", "reducer={quorum: 1, redundancy: 3, tolerance: 1.0e-4}")
-    cheating = "learners.use=tests.support.faulty_learners:Cheating"
+    cheating = "learners.use=tests.support.plugins.faulty_learners:Cheating"
     run = run_small("learners.count=3", *votes, cheating, "limits.max_steps=5", inline=True)
     assert run.summary["training_steps"] == 5, run.explain()
     assert set(run.summary["suspects"]) == {"learner-1"}
@@ -236,7 +236,7 @@ def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small
         "limits.max_steps=2",
         "reducer.deadline_s=0.5",
         "learners.silent_s=0.5",
-        "learners.use=tests.support.faulty_learners:Absent",
+        "learners.use=tests.support.plugins.faulty_learners:Absent",
         inline=True,
     )
     updates = few.events("reduce/update")
@@ -280,7 +280,7 @@ def test_squares_that_do_not_go_with_the_learners_are_refused(run_small):
 
 
 def noisy(share):
-    model = f"{{use: 'tests.support.faulty_learners:NoisyKernels', share: {share}}}"
+    model = f"{{use: 'tests.support.plugins.faulty_learners:NoisyKernels', share: {share}}}"
     return (
         f"learners.model={model}",
         "limits.max_steps=12",

@@ -266,7 +266,7 @@ def test_the_run_that_bench_stream_times_can_be_planned():
         ("{use: 'learners.reducers:Krum', liars: 1}", 0.5, 3),
         ("{use: 'learners.reducers:MultiKrum', liars: 1}", 0.9, 5),
         ("{use: 'learners.reducers:TrimmedMean', trim: 2}", 1, 5),
-        ("tests.support.faulty_reducers:middle", 0.5, 4),
+        ("tests.support.plugins.faulty_reducers:middle", 0.5, 4),
     ],
 )
 def test_a_quorum_is_what_is_asked_for_and_what_the_rule_needs(write, rule, quorum, offers):

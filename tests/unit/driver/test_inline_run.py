@@ -35,7 +35,7 @@ def test_another_seed_gives_other_weights(run_small):
 
 @pytest.mark.medium
 def test_a_learner_of_ones_own_that_cannot_stand_in_for_others_need_not(run_small):
-    run = run_small("learners.use=tests.support.faulty_learners:Mortal", inline=True)
+    run = run_small("learners.use=tests.support.plugins.faulty_learners:Mortal", inline=True)
     assert run.summary["status"] == "ended", run.explain()
     assert [e["step"] for e in run.events("reduce/update") if e["missing"]] == [3]
     assert run.summary["restarts"] == 1
@@ -43,7 +43,7 @@ def test_a_learner_of_ones_own_that_cannot_stand_in_for_others_need_not(run_smal
 
 @pytest.mark.medium
 def test_who_is_at_fault_is_named_and_not_in_whose_place_it_was(run_small):
-    run = run_small("learners.use=tests.support.faulty_learners:Broken", inline=True)
+    run = run_small("learners.use=tests.support.plugins.faulty_learners:Broken", inline=True)
     assert run.summary["status"] == "ended", run.explain()
     stood_in = {
         (e["learner"], e["instead_of"]) for e in run.events("learner/loss") if "instead_of" in e
@@ -280,7 +280,7 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_s
 @pytest.mark.parametrize("count", [1, 2])
 def test_nobody_can_offer_in_the_name_of_another(run_small, count):
     rule = ("learners.count=3", "reducer.rule=median", f"reducer.count={count}")
-    renamed = "learners.use=tests.support.faulty_learners:Renamed"
+    renamed = "learners.use=tests.support.plugins.faulty_learners:Renamed"
     run = run_small(*rule, renamed, "limits.max_steps=5", inline=True)
     assert run.summary["suspects"] == {}, run.explain()
     used = [event["used"] for event in run.events("reduce/update")]

@@ -12,11 +12,11 @@ from learners.learner import TorchLearner
 from learners.networks import on_available_device
 from learners.optimizers import SGD, Adam
 from learners.reducers.optimizer_shard import shard_state, step_shard
-from tests.support.custom_models import Own, Scheduled
+from tests.support.plugins.custom_models import Own, Scheduled
 from tests.unit.learners.test_learner import batch, update
 from workflow.cli.app import main
 
-OWN = "learners.model={use: 'tests.support.custom_models:Own'}"
+OWN = "learners.model={use: 'tests.support.plugins.custom_models:Own'}"
 
 
 def learner(optimizer, name="learner-0", model=None):

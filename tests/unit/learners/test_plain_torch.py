@@ -12,7 +12,7 @@ from learners import reducers, surrogate
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.torch_optim import Scheduled, from_config
-from tests.support.plain_torch import HERE, HiddenSchedule, Net
+from tests.support.plugins.plain_torch import HERE, HiddenSchedule, Net
 from tests.unit.learners.test_learner import update
 from workflow import plugins
 from workflow.abilities import ragged

@@ -17,7 +17,7 @@ from learners.stages import threshold
 from learners.stages.checks import check_model
 from learners.stages.heads import apply_head, head_shape
 from learners.torch_optim import Scheduled, from_config
-from tests.support.staged_models import MOMENTUM, Pipelines, batch, supervised
+from tests.support.plugins.staged_models import MOMENTUM, Pipelines, batch, supervised
 from workflow.config.schema import StagesConfig
 from workflow.errors import ConfigError
 from workflow.plugins import Call

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import zarr
 
-from tests.support.array_files import heat, read_all, write_bp, write_cf, write_hdf5
+from tests.support.sources.array_files import heat, read_all, write_bp, write_cf, write_hdf5
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine
 from workflow.streams.layouts.spec import SourceLayout

@@ -11,7 +11,7 @@ import pytest
 import xarray
 import zarr
 
-from tests.support.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
+from tests.support.sources.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
 from workflow.contract.units import same_unit
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine, resolve_source

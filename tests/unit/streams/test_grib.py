@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.support.array_files import read_all
+from tests.support.sources.array_files import read_all
 from tests.unit.streams.test_library_formats import FIELDS, frames_of
 from workflow.errors import ConfigError
 from workflow.suggestion.inventory import take_inventory

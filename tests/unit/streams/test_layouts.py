@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import zarr
 
-from tests.support.array_files import heat, netCDF4, read_all, write_bp, write_hdf5
+from tests.support.sources.array_files import heat, netCDF4, read_all, write_bp, write_hdf5
 from transforms.fields import Channels
 from workflow import streams
 from workflow.errors import ConfigError

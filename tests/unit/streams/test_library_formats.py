@@ -6,7 +6,7 @@ import pytest
 import torch
 import xarray
 
-from tests.support.array_files import heat, read_all, write_cf, write_hdf5
+from tests.support.sources.array_files import heat, read_all, write_cf, write_hdf5
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files import libraries
 from workflow.streams.files.queue import existing_files

@@ -11,9 +11,9 @@ import pyvista
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
-from tests.support import vtk_files as files
-from tests.support.array_files import netCDF4, read_all
-from tests.support.vtk_files import edges_of, frames_of, infer, plane, positions_of, wave
+from tests.support.sources import vtk_files as files
+from tests.support.sources.array_files import netCDF4, read_all
+from tests.support.sources.vtk_files import edges_of, frames_of, infer, plane, positions_of, wave
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.series import resolve_source
 from workflow.streams.readers.probe import readable_iterations

@@ -6,7 +6,14 @@ import pytest
 import xarray
 import yaml
 
-from tests.support.array_files import heat, netCDF4, read_all, write_bp, write_hdf5, write_vtx
+from tests.support.sources.array_files import (
+    heat,
+    netCDF4,
+    read_all,
+    write_bp,
+    write_hdf5,
+    write_vtx,
+)
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine, resolve_source
 from workflow.streams.layouts.spec import SourceLayout

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import xarray
 
-from tests.support.array_files import heat, read_all
+from tests.support.sources.array_files import heat, read_all
 from workflow.errors import ConfigError
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config

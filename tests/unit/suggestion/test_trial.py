@@ -6,7 +6,7 @@ import pytest
 import xarray
 import yaml
 
-from tests.support.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
+from tests.support.sources.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
 from workflow import plugins
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.plain_torch import Noise
+from tests.support.plugins.plain_torch import Noise
 from transforms.function import Function
 from workflow.ingest import chain
 from workflow.plugins import Call

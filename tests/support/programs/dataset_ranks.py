@@ -1,4 +1,4 @@
-"""One rank of a DDP job: `python -m tests.support.dataset_ranks RANK` reads ./configs.json."""
+"""One rank of a DDP job: it takes its number as an argument, and reads ./configs.json."""
 
 import json
 import sys

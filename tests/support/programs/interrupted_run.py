@@ -1,6 +1,6 @@
 """A run that is struck by a signal in the middle of its training.
 
-    python -m tests.support.interrupted_run CONFIG FOLDER SIGNAL STEP --inline | --ray
+    python -m tests.support.programs.interrupted_run CONFIG FOLDER SIGNAL STEP --inline | --ray
 
 SIGKILL strikes all processes of the session; other signals only the driver, as Ctrl-C or a batch
 system do. A folder in which there is a run already has it go on.

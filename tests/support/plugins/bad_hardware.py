@@ -42,6 +42,6 @@ def waves_config(folder):
         "limits": {"max_steps": 12},
         "learners": {
             "optimizer": {"use": "torch.optim:Adam", "lr": 0.01},
-            "model": model | {"network": {"use": "tests.support.bad_hardware:Net"}},
+            "model": model | {"network": {"use": "tests.support.plugins.bad_hardware:Net"}},
         },
     }

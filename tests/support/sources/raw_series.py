@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from hypothesis import strategies as st
 
-from tests.support.generated_series import Made
+from tests.support.sources.generated_series import Made
 from workflow.streams.adios.engine import bindings
 
 DEFAULTS = {"unitSI": 1.0, "timeOffset": 0.0, "macroWeighted": 0, "weightingPower": 0.0}

@@ -10,7 +10,7 @@ from learners.learner import TorchLearner
 from learners.replay import Shard
 from workflow.types import Batch
 
-HERE = "tests.support.large_frames"
+HERE = "tests.support.plugins.large_frames"
 FIELDS = "transforms.fields"
 NEXT = {"use": f"{FIELDS}:NextStep", "records": ["u", "v"], "history": 2}
 BY_VALUE = f"replay.use={HERE}:CopyingShard"

@@ -14,7 +14,7 @@ with warnings.catch_warnings():
     from torch_geometric.data import Batch, Data
     from torch_geometric.nn import SAGEConv
 
-HERE = "tests.support.graphs"
+HERE = "tests.support.plugins.graphs"
 
 
 def positions(step, least):

@@ -3,7 +3,7 @@
 import numpy as np
 import pyvista
 
-from tests.support.array_files import read_all
+from tests.support.sources.array_files import read_all
 from workflow.streams.files.series import detect_engine, resolve_source
 from workflow.suggestion.layouts.infer import infer_layout
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from workflow.types import Box, Frame, Grid, Series, Unit
 
-HERE = "tests.support.plain_torch"
+HERE = "tests.support.plugins.plain_torch"
 CONFIG = f"""
 name: plain
 seed: 1

@@ -1,0 +1,1 @@
+"""Models, transforms and reducers as users write them, sound or faulty."""

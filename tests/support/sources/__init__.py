@@ -1,0 +1,1 @@
+"""Small simulations and their files."""
