@@ -70,10 +70,15 @@ class TorchOptimizer:
 
 @dataclass(frozen=True, kw_only=True)
 class Scheduled:
-    """An optimizer plug-in combined with `learners.schedule`."""
+    """An optimizer plug-in combined with `learners.schedule`.
+
+    Attributes:
+        steps: The number of steps after which the rate stays as it is, if any.
+    """
 
     optimizer: Optimizer
     schedule: Call
+    steps: int | None = None
 
     def for_batch_size(self, batch_size: int) -> Scheduled:
         return replace(self, optimizer=batch_size_method(self.optimizer)(batch_size))
@@ -95,7 +100,7 @@ class Scheduled:
         try:
             if supports(built, FollowsSteps) or has_scheduler(built):
                 raise ConfigError("the optimizer already has a schedule. Remove one of the two.")
-            return ScheduledOptimizer(built, _scheduler(self.schedule, built))
+            return ScheduledOptimizer(built, _scheduler(self.schedule, built), self.steps)
         except (ConfigError, TypeError, ValueError, KeyError) as e:
             raise ConfigError(f"learners.schedule: {e}") from e
 
@@ -113,14 +118,15 @@ class Scheduled:
 class ScheduledOptimizer:
     """A torch optimizer whose scheduler has taken n steps when training step n is applied."""
 
-    def __init__(self, optimizer: Any, scheduler: Any) -> None:
+    def __init__(self, optimizer: Any, scheduler: Any, steps: int | None = None) -> None:
         self.state, self.param_groups = optimizer.state, optimizer.param_groups
         self._optimizer, self._scheduler, self._position = optimizer, scheduler, 0
+        self._steps = steps or getattr(scheduler, "total_steps", None)  # OneCycleLR has no more
         optimizer._opt_called = True  # or torch warns when a restored schedule catches up
 
     def at(self, step: int) -> None:
-        """Advance to a training step. A finite schedule (OneCycleLR) keeps its last rate."""
-        step = min(step, getattr(self._scheduler, "total_steps", step + 1) - 1)
+        """Advance to a training step. A finite schedule keeps its last rate."""
+        step = min(step, self._steps - 1) if self._steps else step
         while self._position < step:
             self._scheduler.step()
             self._position += 1

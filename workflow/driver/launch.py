@@ -22,6 +22,7 @@ from workflow.driver.checkpoints.resume import (
 )
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import Plan, plan
+from workflow.driver.planning.schedule_length import with_earlier_length
 from workflow.driver.run import make_run
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
@@ -50,7 +51,11 @@ def load_plan(config: ConfigLike, *overrides: str) -> Plan:
 
 @contextmanager
 def _planned(
-    config: ConfigLike, *overrides: str, inline: bool, saved: LoadedCheckpoint | None = None
+    config: ConfigLike,
+    *overrides: str,
+    inline: bool,
+    saved: LoadedCheckpoint | None = None,
+    continued: Path | None = None,
 ) -> Iterator[Plan]:
     """Like `load_plan`, for a run in the body. The actors' imports proceed beside the driver's."""
     with ExitStack() as stack:
@@ -63,6 +68,8 @@ def _planned(
             keep_stored_text([loaded.learners.model, loaded.transforms.chain], saved.facts["kept"])
         if saved is not None and any("unroll" in override for override in overrides):
             loaded = curriculum.with_adapted_validation(loaded, load_config(config))
+        if continued is not None:
+            loaded = with_earlier_length(loaded, continued)
         built = _plan_of(loaded, config)
         check_loggers(built.config)
         has_readers = not (inline or actors_compute(loaded.source, inline=False))
@@ -126,7 +133,7 @@ def continue_run(
 ) -> tuple[Path, dict[str, Any]]:
     """Start the run in `out`, resume it, or leave it if it has finished; see `launch`."""
     folder = Path(out).expanduser().resolve()
-    with _planned(config, *overrides, inline=inline) as built:
+    with _planned(config, *overrides, inline=inline, continued=folder) as built:
         continuation.check_folder(folder)
         with run_lock(folder) as driver_dead:
             _complete_loggers(built, folder)

@@ -87,7 +87,7 @@ class Run(BaseRun):
         self._telemetry: Telemetry | None = None
         self.refused = False
         self.refresh: Callable[[], None] = lambda: None
-        self._schedule = check_study(self.plan, self.plan.length)
+        self._schedule = check_study(self.plan, self.plan.length, resumed=saved is not None)
         if inline and self.config.faults:
             log.warning(
                 spelled("faults: an inline run has no processes to signal. Run without --inline.")

@@ -111,13 +111,7 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
         for iteration in islice(iterations, MAX_STAMPS if inferred else None):
             if not inferred or len(found.stamps) < MAX_OUTPUTS:
                 _add(found, iteration)
-            stamp = Stamp(
-                iteration=iteration.iteration,
-                time_s=iteration.time_s,
-                dt_s=iteration.dt_s,
-                member=iteration.member,
-            )
-            found.stamps.append((stamp, iteration.offers()))
+            found.stamps.append((Stamp.of(iteration), iteration.offers()))
             iteration.release()
     return found
 

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from itertools import islice
 from typing import Any
-
-import numpy as np
 
 from workflow import plugins
 from workflow.config.loader import Config, load_config, parse
@@ -17,54 +13,23 @@ from workflow.driver.planning.chain_defaults import with_chain_defaults
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.local.offline import Selection, read_iterations
-from workflow.ingest.local.pipeline import DropReport, Pipeline
-from workflow.ingest.partition import HeldOutSelector
-from workflow.scoring.holdout import holds_out_trajectory
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.sample_count import Counts, SampleCounter, without_window_warnings
 from workflow.streams.layouts.numbering import Stamp
 from workflow.suggestion.inventory import Inventory
-from workflow.types import Box, DropKind, Dropped, Frame
+from workflow.types import DropKind, Dropped
 
 FEW = 8  # outputs whose values are tried, if they give a sample
 
 
-@dataclass
-class Counts:
-    """What became of some outputs. `dropped` counts the others by reason."""
-
-    training: int = 0
-    validation: int = 0
-    dropped: DropReport = field(default_factory=DropReport)
-
-    @property
-    def total(self) -> int:
-        return self.training + self.validation + self.dropped.total()
-
-
 def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Counts:
-    """Pass outputs without values through the time windows of a `NextStep`, as a run does."""
-    given = ["given"] if next_step.get("history") == 0 else []
-    stage = plugins.build({**next_step, "given": given}, "init")
-    selector = HeldOutSelector(stage.defaults([stage])["validation.every"])
-    counts, values, box = Counts(), np.empty(0), Box(index=0, offset=(0,), extent=(1,))
-    with _without_window_warnings():
+    """Return what a `NextStep` makes of outputs that have all its records."""
+    stage = plugins.build(dict(next_step), "init")
+    counter = SampleCounter([stage], stage.defaults([stage])["validation.every"])
+    with without_window_warnings():
         for stamp in stamps:
-            if stamp.member is None and stamp.iteration in selector.known:
-                counts.dropped["its step number is repeated", "defect"] += 1
-                continue
-            if stamp.member is None:
-                held_out = selector.choose(stamp.iteration)
-            else:
-                held_out = holds_out_trajectory(stamp.member.index, selector.every)
-            stage.windows.held_out = held_out
-            frame = Frame(stream="", box=box, arrays={}, **vars(stamp))
-            window = stage.windows.add(frame, values, dict.fromkeys(given, values))
-            if isinstance(window, Dropped):
-                counts.dropped[window.reason, window.kind] += 1
-            elif held_out:
-                counts.validation += 1
-            else:
-                counts.training += 1
-    return counts
+            counter.add(stamp, stage.needs())
+    return counter.counts
 
 
 def try_config(source: Inventory, text: str) -> list[str]:
@@ -91,7 +56,7 @@ def try_config(source: Inventory, text: str) -> list[str]:
         elif spec["use"].endswith(":Subsample"):
             filled = sum(map(bool, source.species[spec["species"]].counts))
             lines.append(f"Of {len(source.boxes)} outputs, {filled} have particles for samples.")
-    with _without_window_warnings():
+    with without_window_warnings():
         tried = _try_values(source, config)
     _require_samples(source, tried)
     faults = [
@@ -141,15 +106,3 @@ def _require_samples(source: Inventory, counts: Counts) -> None:
         f"{source.path}: none of {counts.total} outputs would become a training sample."
         + "".join(f" {count} are dropped: {reason}." for reason, count in reasons[:3])
     )
-
-
-@contextmanager
-def _without_window_warnings() -> Iterator[None]:
-    """Leave these warnings to the run, since some are about settings that are then corrected."""
-    logger = logging.getLogger("workflow.windows")
-    level = logger.level
-    logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)

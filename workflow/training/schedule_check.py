@@ -11,14 +11,17 @@ SLACK = 0.1  # of a schedule's length, as a plan is an estimate
 IDLE_SHARE = 0.25  # of the steps, that may have a vanished rate
 FEW_STEPS = 10
 PER_STEP = "It advances with every training step, not with every epoch."
-FIT = "With `auto` as its length, it gets that of the run."
+FIT = f"{PER_STEP} With `auto` as its length, it gets that of the run."
+ESTIMATED = "Its length was estimated when the run began. Give it a number to change that."
+KEPT = "A resumed run keeps the length of its schedule, unless you give it another."
 
 
 class ScheduleCheck:
     """Follows the rates of a schedule, which is over after `length` steps if that is known."""
 
-    def __init__(self, length: int | None = None) -> None:
+    def __init__(self, length: int | None = None, advice: str = FIT) -> None:
         self.length = length
+        self._advice = advice  # follows a warning about the length
         self.has_warned = False
         self._highest = 0.0
         self._last_useful = 0  # step
@@ -40,9 +43,10 @@ class ScheduleCheck:
         """Compare the length with the steps so far, or with all that the data gives."""
         if self.length and steps - self.length > max(FEW_STEPS, SLACK * self.length):
             run = f"has about {steps}" if is_all else "goes on"
-            self._warn(f"ends after {self.length} steps, but the run {run}. {PER_STEP} {FIT}")
+            self._warn(f"ends after {self.length} steps, but the run {run}. {self._advice}")
         elif self.length and is_all and self.length - steps > max(FEW_STEPS, steps / 2):
-            self._warn(f"has {self.length} steps, but the run ends after about {steps}. {FIT}")
+            ends = f"ends after about {steps}"
+            self._warn(f"has {self.length} steps, but the run {ends}. {self._advice}")
 
     def _warn(self, text: str) -> None:
         if not self.has_warned:

@@ -14,6 +14,7 @@ from scipy.sparse.csgraph import connected_components
 from tests.support.sources import vtk_files as files
 from tests.support.sources.array_files import netCDF4, read_all
 from tests.support.sources.vtk_files import edges_of, frames_of, infer, plane, positions_of, wave
+from workflow import streams
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.series import resolve_source
 from workflow.streams.readers.probe import readable_iterations
@@ -333,3 +334,11 @@ def test_a_slip_patch_gets_a_warning(tmp_path, caplog):
         file.write_text(file.read_text().replace("fixedValue; value uniform (1 0 0)", "slip"))
     frames_of(case)
     assert "normal component" in caplog.text
+
+
+def test_a_scan_lists_the_times_of_outputs_that_it_skips(tmp_path):
+    times = [0.25 * i for i in range(1, 8)]
+    path = files.write_pvd(tmp_path, {time: [plane(time)] for time in times})
+    listed = streams.describe(path, "vtk", infer(tmp_path).layout).outputs
+    read = [(frame.iteration, frame.time_s) for frame in frames_of(path)]
+    assert [(output.stamp.iteration, output.stamp.time_s) for output in listed] == read

@@ -552,6 +552,7 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
         "seed": plan.config.seed,
         plugin_code.KEY: plan.code,
         "kept": resume.fixed_settings(plan),
+        **({"auto_steps": plan.auto_steps} if plan.auto_steps else {}),
     }
 
 

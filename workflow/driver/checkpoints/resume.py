@@ -312,6 +312,7 @@ def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
     """Return the plan that continues a checkpoint: with its contract, and under its rules."""
     if RULES not in facts["kept"]:
         plan = with_first_rules(plan)
+    plan = plan.with_auto_steps(facts.get("auto_steps"))
     return dataclasses.replace(plan, contract=stored_contract(facts))
 
 

@@ -16,7 +16,7 @@ from workflow.ensemble.design import Design
 from workflow.ensemble.space import Axis
 from workflow.ingest import chain as chains
 from workflow.monitor.wording import counted
-from workflow.training.schedule_check import ScheduleCheck
+from workflow.training.schedule_check import ESTIMATED, FIT, KEPT, ScheduleCheck
 from workflow.windows.steps import POSITIONS
 
 log = logging.getLogger(__name__)
@@ -55,20 +55,25 @@ def _describe_axis(axis: Axis) -> str:
     return f"only {listed}"
 
 
-def check_study(plan: Plan, length: RunLength) -> ScheduleCheck:
+def check_study(plan: Plan, length: RunLength, *, resumed: bool = False) -> ScheduleCheck:
     """Log the warnings, and return what checks the schedule during the run."""
     config = plan.config
     if (ensemble := config.source.ensemble) is not None:
         _check_lists(ensemble)
         _check_inputs(plan, ensemble)
-    planned = ScheduleCheck(declared_length(config.learners.schedule))
+    advice = FIT
+    if plan.auto_steps:
+        advice = ESTIMATED
+    elif resumed:  # its config has a number, even if that was `auto`
+        advice = KEPT
+    planned = ScheduleCheck(plan.auto_steps or declared_length(config.learners.schedule), advice)
     if length.steps and planned.length:
         planned.compare(length.steps, is_all=length.steps != config.limits.max_steps)
     elif length.steps and config.learners.schedule:
         with suppress(Exception):  # the user's schedule may need the network's own parameters
             for step, rate in enumerate(plan.optimizer.rates(min(length.steps, TRIED_STEPS))):
                 planned.add(step, rate)
-    running = ScheduleCheck(planned.length)
+    running = ScheduleCheck(planned.length, advice)
     running.has_warned = planned.has_warned
     return running
 

@@ -38,7 +38,7 @@ from workflow.driver.planning.chain_defaults import (
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained
 from workflow.driver.planning.run_length import RunLength, estimate_length
-from workflow.driver.planning.schedule_length import with_schedule_length
+from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
     InPlaceLearner,
@@ -128,6 +128,13 @@ class Plan:
     contract: DataContract | None = None  # of the run that is resumed
     rules: int = RULES_VERSION  # under which the run began
     length: RunLength = field(default_factory=RunLength)
+    auto_steps: int | None = None  # of a schedule whose length was `auto`
+
+    def with_auto_steps(self, steps: int | None) -> Plan:
+        """Return the plan whose schedule keeps its last rate, if it has this many steps."""
+        if steps is None or steps != declared_length(self.config.learners.schedule, LENGTHS):
+            return self
+        return replace(self, auto_steps=steps, optimizer=replace(self.optimizer, steps=steps))
 
     @property
     def cut(self) -> Callable[[Sample], Sample] | None:
@@ -260,7 +267,8 @@ def _plan(config: Config) -> Plan:
     rule = _rule(config.reducer.rule)
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
-    config, length = with_schedule_length(config, partial(estimate_length, config, chain, schema))
+    estimate = partial(estimate_length, config, chain, schema)
+    config, length, auto_steps = with_schedule_length(config, estimate)
     optimizer = _optimizer(config, gradients)
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))
@@ -271,7 +279,7 @@ def _plan(config: Config) -> Plan:
     reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
     check_sharded_reducer(config, reducer, rule, averaging)
     redundancy = _redundancy(config)
-    return Plan(
+    built = Plan(
         config=config,
         producer=producer,
         chain=chain,
@@ -307,6 +315,7 @@ def _plan(config: Config) -> Plan:
         sampler=sampler,
         length=length,
     )
+    return built.with_auto_steps(auto_steps)
 
 
 def with_first_rules(built: Plan) -> Plan:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.config.loader import Config
+from workflow.config.loader import Config, load_config
 from workflow.config.section import PlugIn
 from workflow.driver.planning.run_length import RunLength
 from workflow.errors import ConfigError
+from workflow.state.checkpoint import list_checkpoints
 
 WHERE = "learners.schedule"
 AUTO = "auto"
@@ -20,15 +22,18 @@ COUNT_S = 60.0
 
 def with_schedule_length(
     config: Config, estimate: Callable[..., RunLength]
-) -> tuple[Config, RunLength]:
-    """Fill in a length that is `auto`, or required and left out. Also return that of the run."""
-    length = estimate()
+) -> tuple[Config, RunLength, int | None]:
+    """Fill in a length that is `auto`, or required and left out.
+
+    Returns:
+        The config, the length of the run, and the steps of the schedule if they were filled in.
+    """
+    length, limit = estimate(), config.limits.max_steps
 
     def steps() -> int:
         nonlocal length
-        limit = config.limits.max_steps  # never count then: the result would depend on the machine
-        if length.samples is None and limit is None:
-            length = estimate(within_s=COUNT_S)
+        if length.samples is None:
+            length = estimate(within_s=COUNT_S, enough_steps=limit)
         if length.steps is None and limit is None:
             raise ConfigError(
                 f"{WHERE} needs the number of steps, but {length.unknown}. Give the schedule its "
@@ -36,19 +41,36 @@ def with_schedule_length(
             )
         return length.steps or limit or 1
 
+    completed = _with_steps(config, steps)
+    schedule = completed.learners.schedule
+    is_auto = schedule != config.learners.schedule
+    return completed, length, declared_length(schedule, LENGTHS) if is_auto else None
+
+
+def with_earlier_length(config: Config, folder: Path) -> Config:
+    """Give an `auto` schedule the length that it has in the run of a folder, if there is one."""
+    if config.learners.schedule is None or not list_checkpoints(folder):
+        return config
+    steps = declared_length(load_config(folder / "config.yaml").learners.schedule, LENGTHS)
+    return _with_steps(config, lambda: steps) if steps else config
+
+
+def _with_steps(config: Config, steps: Callable[[], int]) -> Config:
     if config.learners.schedule is None:
-        return config, length
+        return config
     schedule = _completed(config.learners.schedule, steps, 0)
     learners = config.learners.model_copy(update={"schedule": schedule})
-    return config.model_copy(update={"learners": learners}), length
+    return config.model_copy(update={"learners": learners})
 
 
 def _completed(spec: Any, steps: Callable[[], int], start: int) -> Any:
     if not (isinstance(spec, dict) and isinstance(spec.get("use"), str)):
         return spec  # building it reports the mistake
     if isinstance(parts := spec.get("schedulers"), list) and parts:
-        last = _completed(parts[-1], steps, start + _last_milestone(spec))
-        return spec | {"schedulers": [*parts[:-1], last]}
+        first = len(parts) - 1 if "milestones" in spec else 0  # chained ones all last to the end
+        start += _last_milestone(spec)
+        completed = [_completed(part, steps, start) for part in parts[first:]]
+        return spec | {"schedulers": [*parts[:first], *completed]}
     known = plugins.parameters_of(plugins.load(spec["use"], f"{WHERE}.use")) or {}
     for name in known.keys() & LENGTHS:
         is_one_cycle = spec["use"].endswith(":OneCycleLR") and "epochs" not in spec
@@ -58,16 +80,18 @@ def _completed(spec: Any, steps: Callable[[], int], start: int) -> Any:
     return spec
 
 
-def declared_length(spec: PlugIn | None) -> int | None:
-    """Return the step at which a valid schedule is over, if an argument states it."""
+def declared_length(spec: PlugIn | None, names: Sequence[str] = ENDS) -> int | None:
+    """Return the step at which a valid schedule is over, if one of these arguments states it."""
     if not isinstance(spec, dict):
         return None
     if parts := spec.get("schedulers"):
-        length = declared_length(parts[-1])
-        return length and _last_milestone(spec) + length
+        last = parts[-1:] if "milestones" in spec else parts
+        length = max(declared_length(part, names) or 0 for part in last)
+        return _last_milestone(spec) + length if length else None
     if isinstance(spec.get("epochs"), int) and isinstance(spec.get("steps_per_epoch"), int):
         return int(spec["epochs"] * spec["steps_per_epoch"])
-    return next((int(spec[name]) for name in ENDS if isinstance(spec.get(name), int | float)), None)
+    stated = (spec.get(name) for name in names)
+    return next((int(value) for value in stated if isinstance(value, int | float)), None)
 
 
 def _last_milestone(spec: PlugIn) -> int:

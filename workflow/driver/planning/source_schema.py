@@ -27,6 +27,7 @@ from workflow.streams.files.series import (
 )
 from workflow.streams.generator import is_generator
 from workflow.streams.layouts.formats import is_openpmd
+from workflow.streams.layouts.numbering import ListedOutput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.sst.contact import resolve_stream
 
@@ -42,7 +43,7 @@ class SourceSchema:
     boxes: int | None = None  # of an iteration
     iterations: int | None = None
     file_bytes: int | None = None  # of the largest iteration, if the source consists of files
-    members: int = 0  # the simulations in these files, if there are several
+    outputs: tuple[ListedOutput, ...] = ()  # the first ones in these files
 
 
 def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
@@ -95,7 +96,7 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
         boxes=source.tile_count or main.boxes,
         iterations=len(main.iterations) if main.finished else None,
         file_bytes=main.iteration_bytes,
-        members=main.members,
+        outputs=main.outputs,
     )
     records = {*main.records, *main.occasional}
     for name, secondary in source.secondary_streams.items():

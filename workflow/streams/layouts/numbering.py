@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
 
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Member
+
+if TYPE_CHECKING:
+    from workflow.streams.openpmd.iteration import Iteration
+
+MAX_LISTED = 10_000  # outputs of a source, from which the samples of later ones are estimated
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +43,22 @@ class Stamp:
     time_s: float
     dt_s: float
     member: Member | None
+
+    @classmethod
+    def of(cls, read: Iteration) -> Stamp:
+        return cls(iteration=read.iteration, time_s=read.time_s, dt_s=read.dt_s, member=read.member)
+
+
+class ListedOutput(NamedTuple):
+    """What decides how many samples an output gives, apart from its values."""
+
+    stamp: Stamp
+    records: tuple[str, ...]
+    boxes: int
+
+    @classmethod
+    def of(cls, read: Iteration) -> ListedOutput:
+        return cls(Stamp.of(read), read.offers(), len(read.boxes))
 
 
 @dataclass

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict, deque
 from workflow.contract.units import same_unit
 from workflow.errors import ConfigError
 from workflow.streams.layouts.decoding import unit_label
-from workflow.streams.layouts.numbering import Numbering, Position
+from workflow.streams.layouts.numbering import MAX_LISTED, Numbering, Position, Stamp
 from workflow.streams.layouts.outputs import Output, Outputs, Segment, expand
 from workflow.streams.layouts.points import EdgeCache
 from workflow.streams.layouts.spec import SourceLayout
@@ -54,11 +54,6 @@ class OutputSequence:
     def has_begun(self) -> bool:
         """Whether any store so far had an output."""
         return bool(self._count or self._waiting)
-
-    @property
-    def members(self) -> int:
-        """The number of trajectories so far, if there are several."""
-        return self._first_member + self._members if self._has_members else 0
 
     def load(
         self,
@@ -142,13 +137,13 @@ class OutputSequence:
         self._latest = segment, DeclaredStep(output, stamp, self._edges)
         return self._latest[1]
 
-    def skip(self) -> list[int]:
-        """Empty the queue, and return the iteration numbers of its outputs."""
-        if not self._has_members:
-            return [self._numbering.stamp(*self._take()).iteration for _ in range(len(self))]
+    def skip(self) -> tuple[list[int], list[Stamp]]:
+        """Empty the queue. Return the iteration numbers of its outputs, and the first stamps."""
+        stamped = min(len(self), MAX_LISTED - self._count) if self._has_members else len(self)
+        stamps = [self._numbering.stamp(*self._take()) for _ in range(stamped)]
         first, self._count = self._count, self._count + len(self)
         self._waiting.clear()
-        return list(range(first, self._count))
+        return [*(stamp.iteration for stamp in stamps), *range(first, self._count)], stamps
 
     def _take(self) -> tuple[Output, Position]:
         segment, times = self._waiting.popleft()

@@ -12,6 +12,7 @@ from workflow.streams.files.names import is_glob
 from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked
 from workflow.streams.layouts.file_order import FileOrder
 from workflow.streams.layouts.formats import MID_WRITE, is_blank, open_store
+from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
@@ -94,12 +95,11 @@ class ArrayFileReader(StepReader):
         names_file = str(self._file) in str(error)
         return IterationSkipped(str(error) if names_file else f"{self._file}: {error}")
 
-    def count_members(self) -> int:
-        return self._sequence.members
-
-    def skip_alike(self) -> list[int]:
-        """Move past the other outputs in the current arrays, and return their iteration numbers."""
-        return [] if self._sequence.layout.placeholders - {"trajectory"} else self._sequence.skip()
+    def skip_alike(self) -> tuple[list[int], list[Stamp]]:
+        """Move past the other outputs in the current arrays."""
+        if self._sequence.layout.placeholders - {"trajectory"}:
+            return [], []
+        return self._sequence.skip()
 
     def _refill(self) -> bool:
         """Queue more outputs; return False and update the state if there are none now."""

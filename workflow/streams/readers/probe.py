@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.protocols import StreamReader
+from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.series import read_series
 from workflow.streams.readers.opening import READERS, open_reader
@@ -35,7 +36,7 @@ class RecordingInfo:
     iteration_bytes: int  # of the largest iteration
     occasional: tuple[str, ...] = ()  # records that only some iterations have
     skipped: tuple[str, ...] = ()  # why each unusable iteration or file was left out
-    members: int = 0  # simulations, if it has several
+    outputs: tuple[ListedOutput, ...] = field(default=(), repr=False)  # the first MAX_LISTED
 
 
 def describe(
@@ -68,8 +69,8 @@ class RecordingScan:
         self._varied: set[str] = set()  # components that are not one constant in all iterations
         self._skipped: list[str] = []
         self._iterations: list[int] = []
+        self._outputs: list[ListedOutput] = []
         self._boxes = 0
-        self._members = 0
         self._iteration_bytes = 0
 
     def advance(self) -> int | None:
@@ -89,9 +90,13 @@ class RecordingScan:
                 iteration.release()
                 continue
             self._add(iteration, series)
+            listed = [ListedOutput.of(iteration)]
             iteration.release()
             with suppress(DataError):  # `poll` reports a bad output when the run reaches it
-                self._iterations += self._reader.skip_alike()
+                numbers, stamps = self._reader.skip_alike()
+                self._iterations += numbers
+                listed += [listed[0]._replace(stamp=stamp) for stamp in stamps[:MAX_LISTED]]
+            self._outputs += listed[: MAX_LISTED - len(self._outputs)]
             return iteration.iteration
 
     def _add(self, iteration: Iteration, series: Series) -> None:
@@ -103,8 +108,6 @@ class RecordingScan:
             self._series = _merge_series(self._series, series, self._varied)
             self._always &= records
         self._ever |= records
-        if iteration.member is not None:
-            self._members = max(self._members, iteration.member.index + 1)
         self._boxes = max(self._boxes, len(iteration.boxes))
         self._iteration_bytes = max(self._iteration_bytes, iteration.size())
         self._iterations.append(iteration.iteration)
@@ -125,7 +128,7 @@ class RecordingScan:
             iteration_bytes=self._iteration_bytes,
             occasional=tuple(sorted(self._ever - self._always)),
             skipped=tuple(self._skipped),
-            members=max(self._members, self._reader.count_members()),
+            outputs=tuple(self._outputs),
         )
 
     def close(self) -> None:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from workflow.errors import BillowError, DataError, IterationSkipped, StreamBroken
+from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import StreamStep, StreamWarnings, read_software
@@ -97,13 +98,13 @@ class StepReader(abc.ABC):
         self._stats["last_iteration"] = float(found.number)
         return self._held
 
-    def count_members(self) -> int:
-        """Return how many simulations the files so far declare, if there are several."""
-        return 0
+    def skip_alike(self) -> tuple[list[int], list[Stamp]]:
+        """Move past iterations known to have the last one's structure.
 
-    def skip_alike(self) -> list[int]:
-        """Move past iterations known to have the last one's structure, and return their numbers."""
-        return []
+        Returns:
+            Their numbers, and the stamps of those among the source's first `MAX_LISTED`, or more.
+        """
+        return [], []
 
     def note_writer_at(self, iteration: float) -> None:  # noqa: B027
         """Note that the simulation has reached an iteration, so that earlier files are complete."""

@@ -6,6 +6,7 @@ import math
 import re
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.files.names import NUMBER, is_glob, names_give_order
+from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.readers.arrays import ArrayFileReader
@@ -77,13 +79,18 @@ class VtkReader(ArrayFileReader):
             return self._taken
         return self._files.number if len(file.times) == 1 else None
 
-    def skip_alike(self) -> list[int]:
-        """Move past the later outputs of a single file, and return their iteration numbers."""
-        if self._files.is_series or self._taken < SCANNED:
-            return []
+    def skip_alike(self) -> tuple[list[int], list[Stamp]]:
+        """Move past the later outputs of a single file, which are taken to be regular."""
+        if self._files.is_series or self._taken < SCANNED or self._latest is None:
+            return [], []
         first, self._taken = self._taken, self._taken + len(self._waiting)
         self._waiting.clear()
-        return list(range(first, self._taken))
+        last = Stamp.of(self._latest)
+        numbers = list(range(first, self._taken))
+        return numbers, [
+            replace(last, iteration=n, time_s=last.time_s + (n - last.iteration) * last.dt_s)
+            for n in numbers
+        ]
 
     def _refill(self) -> bool:
         if not self._waiting:
