@@ -1,6 +1,8 @@
 """The defaults that adapt to the machine change no result."""
 
 import gc
+from contextlib import suppress
+from functools import partial
 
 import pytest
 import yaml
@@ -60,9 +62,31 @@ def test_a_fast_run_leaves_out_default_checkpoints(wave_config, tmp_path, monkey
 
     runs = run("fast", 1e6), run("slow", 1e-9), run("set", 1e6, "learners.checkpoint_every=200")
     saved = [values(one, "checkpoint/written", "step") for one in runs]
-    assert saved == [[410], [200, 400, 410], [200, 400, 410]]
+    assert saved == [[200, 410], [200, 400, 410], [200, 400, 410]]
     assert len({one.summary["weights_digest"] for one in runs}) == 1
     assert len({tuple(values(one, "learner/heldout_loss", "value")) for one in runs}) == 1
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("resumes", [False, True], ids=["new", "resumed"])
+def test_a_fast_run_that_diverges_has_a_good_checkpoint(
+    wave_config, tmp_path, monkeypatch, resumes
+):
+    monkeypatch.setattr(checkpointer, "APART_S", 1e6)
+    settings = (
+        *LONG,
+        "learners.optimizer={use: 'torch.optim:SGD', lr: 0.01}",
+        "learners.schedule={use: 'torch.optim.lr_scheduler:MultiStepLR', milestones: [210]}",
+        "learners.schedule.gamma=1000000",
+    )
+    start = partial(billow.run, wave_config, *settings)
+    if resumes:
+        earlier = start("limits.max_steps=5", out=tmp_path / "earlier", inline=True)
+        start = partial(billow.resume, earlier, "limits.max_steps=410")
+    with suppress(billow.RunFailed):
+        start(out=tmp_path / "run", inline=True)
+    divergence = billow.load_run(tmp_path / "run").summary["divergence"]
+    assert divergence["last_good_checkpoint"] == "step-000200"
 
 
 def test_the_log_of_a_replay_server_keeps_no_batch_alive(wave_config, tmp_path, monkeypatch):

@@ -171,7 +171,6 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._replay_leads = is_neutral and not self._inline
         is_default = "checkpoint_every" not in self._config.learners.model_fields_set
         self._apart_s = APART_S if is_neutral and is_default else 0.0
-        self._has_trained = False
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
         self._writing_step = steps
@@ -197,9 +196,6 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return bool(self._data.ingest.ready) or not self._data.ingest.over()
 
     def turn(self) -> None:
-        if not self._has_trained and self._training.steps > self.saved_step:
-            self._has_trained = True
-            self._training.skip_checkpoints(self._apart_s)
         if self._writing is not None and self.best:
             wait([self._writing], WRITE_S)
         super().turn()
@@ -335,6 +331,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
         self._taken = data.step // self._every
+        # None is skipped before the first, which may be the only good one of a run that diverges.
         self._training.skip_checkpoints(self._apart_s)
         source = self._learners.source() or self._learners.able()[0]
         request = request_state(self._executor, self._training, source.node)
