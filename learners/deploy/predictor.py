@@ -29,7 +29,7 @@ from workflow.abilities.ragged import refuse_collating
 from workflow.abilities.transform_abilities import Unrolls, augments, supports
 from workflow.arrays import stored
 from workflow.errors import CheckpointError, DataError
-from workflow.process.recipes import by_channel
+from workflow.process.recipes import channel_scale
 from workflow.protocols import Transform
 from workflow.scoring.scores import vortex_score
 from workflow.state.plugin_code import warn_of_changed_transforms
@@ -253,10 +253,12 @@ class Predictor:
 
     def _rms_from_moments(self, name: str, array: Array) -> float | None:
         """Return the RMS of a normalised array without reading it, if it is stored and unmasked."""
-        normaliser: Any = self._surrogate.normaliser
-        if self.masks or not (stored.is_stored(array) and by_channel(normaliser, name, array.ndim)):
+        if self.masks or not stored.is_stored(array):
             return None
-        scale = normaliser.scale(name, array.reshape((1, *array.shape)), self._surrogate.moments)
+        surrogate = self._surrogate
+        scale = channel_scale(surrogate.normaliser, name, (1, *array.shape), surrogate.moments)
+        if scale is None or scale[0].ndim != array.ndim:  # the moments are those of the first axis
+            return None
         (mean, squares), (centre, std) = stored.channel_moments(array), map(np.ravel, scale)
         variance = squares / (array.size // len(array))
         return math.sqrt(np.mean(variance / std / std + np.square((mean - centre) / std)))

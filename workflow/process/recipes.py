@@ -52,6 +52,28 @@ def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
     return bool(normaliser.by_channel(name))
 
 
+def channel_scale(
+    normaliser: Normaliser | None, name: str, shape: tuple[int, ...], moments: Mapping[str, Array]
+) -> Scale | None:
+    """Return the scale of an array (samples, ...), if that is one pair of numbers per channel.
+
+    The mean and the std then have the shape (channels, 1, ..., 1). A normaliser's own `scale` may
+    have another shape or precision, or depend on the values. Only its `normalise` can apply that.
+    """
+    if not by_channel(normaliser, name, len(shape) - 1):
+        return None
+    assert supports(normaliser, HasScale), "a normaliser with by_channel needs scale"
+    unknown = np.broadcast_to(np.nan, shape)  # a scale that depends on the values becomes NaN
+    mean, std = map(np.asarray, normaliser.scale(name, unknown, moments))
+    if not 0 < mean.ndim < len(shape):
+        return None
+    per_channel = (shape[-mean.ndim],) + (1,) * (mean.ndim - 1)
+    for values in (mean, std):
+        if values.shape != per_channel or values.dtype != np.float64 or np.isnan(values).any():
+            return None
+    return mean, std
+
+
 @dataclass(frozen=True)
 class RawSamples:
     """Samples as replay keeps them, and the means to normalise them.
@@ -92,7 +114,7 @@ class RawSamples:
                 buffer[...] = self._normalised(name, array)
                 continue
             scale = self.scale(name)
-            if self.normaliser is None or (scale and buffer.dtype == np.float32):
+            if self.normaliser is None or (scale and _can_normalise(buffer, parts, scale)):
                 _fill(buffer, parts, scale)
                 continue
             raw = buffer if buffer.dtype == array.dtype else np.empty(array.shape, array.dtype)
@@ -118,11 +140,17 @@ class RawSamples:
 
     def scale(self, name: str) -> Scale | None:
         """Return an array's scale, if it is normalised by channel as (values - mean) / std."""
-        array = self.arrays[name]
-        if not by_channel(self.normaliser, name, array.ndim - 1):
-            return None
-        assert supports(self.normaliser, HasScale), "a normaliser with by_channel needs scale"
-        return self.normaliser.scale(name, np.broadcast_to(0.0, array.shape), self.moments)
+        return channel_scale(self.normaliser, name, self.arrays[name].shape, self.moments)
+
+
+def _cells_per_channel(out: Array, scale: Scale) -> int:
+    return math.prod(out.shape[out.ndim - scale[0].ndim + 1 :])
+
+
+def _can_normalise(out: Array, parts: Sequence[Array], scale: Scale) -> bool:
+    """Return whether `_fill` can apply a scale to these parts."""
+    cells = _cells_per_channel(out, scale)
+    return out.dtype == np.float32 and cells > 0 and not any(len(part) % cells for part in parts)
 
 
 def _fill(out: Array, parts: Sequence[Array], scale: Scale | None) -> None:
@@ -143,7 +171,7 @@ def _fill(out: Array, parts: Sequence[Array], scale: Scale | None) -> None:
                 flat[start : start + len(part)] = part
                 continue
             mean, std = scale
-            cells = math.prod(out.shape[out.ndim - mean.ndim + 1 :])
+            cells = _cells_per_channel(out, scale)
             source, channels = part.reshape(-1, cells), flat.reshape(-1, cells)
             kernels.standardise(source, mean.ravel(), std.ravel(), start // cells, channels)
 
