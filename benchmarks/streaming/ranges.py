@@ -30,7 +30,7 @@ from workflow import streams
 from workflow.arrays.ranges import Draw, RangeSampling, select_ranges
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
-from workflow.driver.planning.plan import plan
+from workflow.ensemble.members import single_producer
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
 
 WANTED = 30_000  # electrons of a box: what the Artificial Scientist keeps of 166,000
@@ -179,9 +179,7 @@ def _ours() -> Iterator[Array]:
     """Of the last iteration of the laptop's plasma."""
     steps = ["source.producer.first_step=1000", "source.producer.last_step=1000"]
     config = read_config(EXAMPLES_FOLDER / "khi-laptop.yaml", steps)
-    producer = plan(config).producer
-    assert producer is not None
-    for frames in producer.iterations(config.seed, hosting=Hosting.PROCESSES):
+    for frames in single_producer(config).iterations(config.seed, hosting=Hosting.PROCESSES):
         yield from [_momenta(frame) for frame in frames]
 
 
