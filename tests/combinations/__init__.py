@@ -1,0 +1,1 @@
+"""Ordinary features in seeded combinations."""
