@@ -35,10 +35,11 @@ os.environ["XDG_DATA_HOME"] = str(Path(__file__).parents[1] / "build" / "data")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "medium: too long for `make test`; CI runs it if it fits")
+    config.addinivalue_line("markers", "medium: takes a few seconds; in every run of CI")
     config.addinivalue_line("markers", "slow: CI runs it after a change, or when it has its turn")
     config.addinivalue_line("markers", "always: too long for `make test`, but in every run of CI")
     config.addinivalue_line("markers", "serial: measures time or memory; like slow, but run alone")
+    config.addinivalue_line("markers", "covers(path): a slow case that runs if this path changes")
     config.addinivalue_line("markers", "no_forks: needs new interpreters, even with --forks")
 
 

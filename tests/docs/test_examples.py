@@ -33,7 +33,7 @@ PLAIN_COMMAND = re.compile(r"(billow|python) [^&|<>;$]+")
 
 # The generated config reference only illustrates syntax; its command is parsed, not run.
 GUIDES = [
-    page
+    pytest.param(page, id=name(page), marks=pytest.mark.covers(name(page)))
     for page in PAGES
     if page not in (TUTORIAL, DOCS / "config.md")
     and any(language in RUNNABLE for language, _ in followed_blocks(page))
@@ -151,7 +151,7 @@ def test_tutorial_shows_the_real_final_block(tutorial):
     assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.01)
 
 
-@pytest.mark.parametrize("page", GUIDES, ids=name)
+@pytest.mark.parametrize("page", GUIDES)
 def test_guide_runs(page, tutorial, tmp_path):
     shutil.copytree(tutorial[0], tmp_path, dirs_exist_ok=True)
     (tmp_path / "configs").symlink_to(ROOT / "configs")

@@ -12,9 +12,14 @@ from tests.support.unchanged import ROOT, git
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 OF_THIS_SESSION = ("PYTEST_", "PYTHONPATH", "RAY_")
+PASSES = [
+    pytest.param("oldest", marks=pytest.mark.covers("pyproject.toml")),  # has the lower bounds
+    pytest.param("newest_python", marks=pytest.mark.covers(".ci/versions")),
+    pytest.param("newest_torch", marks=pytest.mark.covers(".ci/versions")),
+]
 
 
-@pytest.mark.parametrize("name", ["oldest", "newest_python", "newest_torch"])
+@pytest.mark.parametrize("name", PASSES)
 def test_billow_works_with_other_versions(name, tmp_path):
     files = git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard")
     if files is None or not shutil.which("micromamba"):

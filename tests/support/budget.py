@@ -94,20 +94,21 @@ class Budget:
         """Return the suites that follow the fast ones in CI, each with the reason.
 
         Args:
-            why_due: Returns why a file has to run, or "". Such files may exceed the budget.
+            why_due: Returns why a suite has to run, or "". Such suites may exceed the budget.
             turn: Successive numbers give each of the other suites its turn.
         """
-        chosen = dict.fromkeys(self.of_kind("always"), "always")
-        for suite in self.of_kind("medium", "slow", "serial"):
-            if reason := why_due(suite.file):
+        chosen = {suite: suite.kind for suite in self.of_kind("always", "medium")}
+        waiting = []
+        for suite in self.of_kind("slow", "serial"):
+            if reason := why_due(suite):
                 chosen[suite] = reason
+            else:
+                waiting.append(suite)
         limit_s = PLANNED_S - self.ci_s([])
         load = self.load(chosen)
-        for reason, kinds in {"medium": ["medium"], "in turn": ["slow", "serial"]}.items():
-            waiting = [suite for suite in self.of_kind(*kinds) if suite not in chosen]
-            shares = self.divide(waiting, limit_s, beside=chosen)
-            first = turn % max(1, len(shares))
-            for suite in chain(*shares[first:], *shares[:first]):
-                if load.add(suite, limit_s):
-                    chosen[suite] = reason
+        shares = self.divide(waiting, limit_s, beside=chosen)
+        first = turn % max(1, len(shares))
+        for suite in chain(*shares[first:], *shares[:first]):
+            if load.add(suite, limit_s):
+                chosen[suite] = "in turn"
         return chosen

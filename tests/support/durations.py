@@ -1,7 +1,7 @@
 """The recorded durations, and a pytest plug-in whose `--record` renews those of the tests it runs.
 
 The tests of one kind in one file form a suite. A suite is timed and selected as a whole, because
-its tests share fixtures.
+its tests share fixtures. Tests that are marked `covers(path)` form one suite for each path.
 """
 
 import json
@@ -19,20 +19,27 @@ MARKERS = ("serial", "always", "slow", "medium")  # the first that a test has is
 class Suite(NamedTuple):
     file: str
     kind: str  # one of MARKERS, or "fast"
+    covers: str = ""  # the path in the marker `covers`
+
+    @property
+    def label(self):
+        """What distinguishes it from the other suites of its file."""
+        return f"{self.kind} {self.covers}".strip()
 
 
 def suite_of(item):
     kind = next(filter(item.get_closest_marker, MARKERS), "fast")
-    return Suite(item.nodeid.partition("::")[0], kind)
+    covers = item.get_closest_marker("covers")
+    return Suite(item.nodeid.partition("::")[0], kind, covers.args[0] if covers else "")
 
 
 def recorded(root=ROOT):
     """Return the seconds of each step of `.ci/run` besides the tests, and those of each suite."""
     stored = json.loads((root / FILE).read_text())
     suites = {
-        Suite(file, kind): seconds
-        for file, kinds in stored["files"].items()
-        for kind, seconds in kinds.items()
+        Suite(file, *label.split()): seconds
+        for file, labels in stored["files"].items()
+        for label, seconds in labels.items()
     }
     return stored["steps"], suites
 
@@ -42,7 +49,7 @@ def save(root, steps, suites):
     files = {}
     for suite, seconds in sorted(suites.items()):
         if (root / suite.file).exists():
-            files.setdefault(suite.file, {})[suite.kind] = round(seconds, 1)
+            files.setdefault(suite.file, {})[suite.label] = round(seconds, 1)
     lines = ",\n".join(f'  "{file}": {json.dumps(kinds)}' for file, kinds in files.items())
     (root / FILE).write_text(
         f'{{\n "steps": {json.dumps(steps)},\n "files": {{\n{lines}\n }}\n}}\n'
@@ -55,7 +62,7 @@ class Recorder:
     def __init__(self):
         self.seconds = Counter()
         self.passed = Counter()
-        self.sizes = {}  # the number of tests of each kind, by file
+        self.sizes = {}  # the number of tests of each suite, by file and label
 
     def pytest_runtest_logreport(self, report):
         properties = dict(report.user_properties)
@@ -70,10 +77,10 @@ class Recorder:
         steps, suites = recorded(session.config.rootpath)
         for suite, seconds in self.seconds.items():
             # Tests that were deselected, were skipped or failed might have taken longer.
-            is_complete = self.passed[suite] == self.sizes[suite.file][suite.kind]
+            is_complete = self.passed[suite] == self.sizes[suite.file][suite.label]
             suites[suite] = seconds if is_complete else max(seconds, suites.get(suite, 0))
         for suite in list(suites):
-            if suite.file in self.sizes and suite.kind not in self.sizes[suite.file]:
+            if suite.file in self.sizes and suite.label not in self.sizes[suite.file]:
                 del suites[suite]
         save(session.config.rootpath, steps, suites)
 
@@ -95,8 +102,8 @@ def pytest_collection_modifyitems(config, items):
     if not config.getoption("--record"):
         return
     sizes = {}
-    for (file, kind), count in Counter(map(suite_of, items)).items():
-        sizes.setdefault(file, {})[kind] = count
+    for suite, count in Counter(map(suite_of, items)).items():
+        sizes.setdefault(suite.file, {})[suite.label] = count
     for item in items:
         suite = suite_of(item)
         item.user_properties += [("suite", tuple(suite)), ("sizes", sizes[suite.file])]

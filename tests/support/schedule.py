@@ -64,7 +64,7 @@ def describe(budget, chosen):
     yield "Left out, with the recorded seconds of one process:"
     for suite, seconds in budget.suites.items():
         if suite.kind != "fast" and suite not in chosen:
-            yield f"{seconds:7.0f}  {suite.file} ({suite.kind})"
+            yield f"{seconds:7.0f}  {suite.file} ({suite.label})"
     yield "Selected:"
     by_reason = Counter()
     for suite, reason in chosen.items():
@@ -72,7 +72,7 @@ def describe(budget, chosen):
     for reason, seconds in by_reason.items():
         yield f"{seconds:7.0f}  {reason}"
     yield f"CI should take {budget.ci_s(chosen) / 60:.0f} of its {CI_S // 60} minutes."
-    if not chosen.keys() >= set(budget.of_kind("medium")) or budget.ci_s(chosen) > CI_S:
+    if budget.ci_s(chosen) > CI_S:
         yield "The changes take too much of the budget. Renew `passed` in tests/groups.toml."
     yield f"`make test-all` runs everything, at once or with PART=1 to {len(budget.parts())}."
 

@@ -36,17 +36,31 @@ def is_unchanged(root, commit, paths):
     return changed is not None and not any(is_within(file, paths) for file in changed)
 
 
-def why_due(file, root=ROOT, settings=SETTINGS):
-    """Return why all tests of a file have to run, or ""."""
+def changed_modules_of(test_file, root, commit):
+    """Return the changed modules that have the name of a test file, without `test_`."""
+    name = Path(test_file).name.removeprefix("test_")
+    changed = changed_files(root, commit) or []
+    return [file for file in changed if Path(file).name == name and not is_within(file, ["tests"])]
+
+
+def why_due(suite, root=ROOT, settings=SETTINGS):
+    """Return why a suite has to run, or ""."""
     passed = settings["passed"]
-    if not is_unchanged(root, passed, [file]):
-        return "changed test files"
+    if suite.covers:
+        watched = {"changed paths with tests of their own": [suite.covers]}
+    else:
+        watched = {
+            "changed test files": [suite.file],
+            "changed modules of the same name": changed_modules_of(suite.file, root, passed),
+        }
+    commits = {passed}  # at which the suite is known to have passed
     for name, group in settings["groups"].items():
-        if not is_within(file, group["tests"]):
-            continue
-        commits = {passed, group.get("passed", passed)}
-        if not any(is_unchanged(root, commit, group["covers"]) for commit in commits):
-            return f"changed group {name}"
+        if is_within(suite.file, group["tests"]):
+            watched[f"changed group {name}"] = group["covers"]
+            commits.add(group.get("passed", passed))
+    for reason, paths in watched.items():
+        if not any(is_unchanged(root, commit, paths) for commit in commits):
+            return reason
     return ""
 
 

@@ -4,9 +4,11 @@ import subprocess
 
 import pytest
 
-from tests.support.unchanged import ROOT, SETTINGS, commit_number, is_unchanged, why_due
+from tests.support.durations import Suite
+from tests.support.unchanged import ROOT, SETTINGS, commit_number, is_unchanged, is_within, why_due
 
 GROUPS = SETTINGS["groups"]
+PACKAGES = ("billow", "learners", "producers", "transforms", "workflow")
 
 
 @pytest.fixture
@@ -44,20 +46,29 @@ def test_a_file_that_moves_out_of_a_covered_path_counts(git, tmp_path):
 @pytest.mark.parametrize(
     ("changed", "own", "reasons"),
     [
-        ("solver_notes.txt", {}, ["", ""]),
-        ("solver/push.py", {}, ["changed group physics", ""]),
-        ("solver/push.py", {"passed": "HEAD"}, ["", ""]),
-        ("test_page.py", {}, ["", "changed test files"]),
+        ("solver_notes.txt", {}, ["", "", ""]),
+        ("solver/push.py", {}, ["changed group physics", "", ""]),
+        ("solver/push.py", {"passed": "HEAD"}, ["", "", ""]),
+        ("physics/test_waves.py", {}, ["changed test files", "", ""]),
+        ("physics/test_waves.py", {"passed": "HEAD"}, ["", "", ""]),
+        ("test_page.py", {}, ["", "changed test files", ""]),
+        ("solver/page.py", {"passed": "HEAD"}, ["", "changed modules of the same name", ""]),
+        ("guide.md", {}, ["", "", "changed paths with tests of their own"]),
     ],
 )
 def test_changes_make_their_tests_due(git, tmp_path, changed, own, reasons):
+    (tmp_path / "physics").mkdir()
     (tmp_path / changed).write_text("new")
     git("add", ".")
     git("commit", "--quiet", "--message=second")
     group = {"tests": ["physics"], "covers": ["solver"], **own}
     settings = {"passed": "HEAD~", "groups": {"physics": group}}
-    files = ["physics/test_push.py", "test_page.py"]
-    assert [why_due(file, tmp_path, settings) for file in files] == reasons
+    suites = [
+        Suite("physics/test_waves.py", "slow"),
+        Suite("test_page.py", "slow"),
+        Suite("test_page.py", "slow", covers="guide.md"),
+    ]
+    assert [why_due(suite, tmp_path, settings) for suite in suites] == reasons
     assert commit_number(tmp_path) == 2
 
 
@@ -68,3 +79,11 @@ def test_an_unknown_commit_skips_nothing(git, tmp_path):
 @pytest.mark.parametrize("group", GROUPS.values(), ids=GROUPS)
 def test_every_listed_path_exists(group):
     assert [p for p in (*group["tests"], *group["covers"]) if not (ROOT / p).exists()] == []
+
+
+def test_every_source_file_is_covered_by_a_group():
+    covered = [path for group in GROUPS.values() for path in group["covers"]]
+    files = [file.relative_to(ROOT) for name in PACKAGES for file in (ROOT / name).rglob("*.py")]
+    left_out = [str(file) for file in files if not is_within(str(file), covered)]
+    assert files
+    assert left_out == [], "Add these to the `covers` of a group in tests/groups.toml."
