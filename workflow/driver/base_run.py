@@ -304,6 +304,7 @@ class BaseRun(ABC):
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
             on_insert=self.validator.trained.add,
+            on_output=self.validator.spans.add,
             capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
             checkpointed=partial(
                 resume.newest_replay_state,
@@ -326,6 +327,7 @@ class BaseRun(ABC):
         )
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
+        self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
 
     def _cell_weights(self) -> CellWeights:
@@ -338,6 +340,7 @@ class BaseRun(ABC):
         if self._fixed_set is not None:
             samples = self._fixed_set.take_samples(self.executor, store=stores_frames(self.plan))
             self.validator.windows.fix(samples)
+            self.validator.baselines.spans = self._fixed_set.spans
 
     @abstractmethod
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:

@@ -29,7 +29,7 @@ import yaml
 from workflow.compat.saved_config import read_saved
 from workflow.errors import DataError
 from workflow.monitor.overview_reader import read_overview
-from workflow.monitor.run_stats import RunStats, numbers, sanitise
+from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
 from workflow.scoring.scores import verdict
 from workflow.state.journal import Event
 from workflow.state.journal_reader import EventBatches, require_journal_files
@@ -349,6 +349,7 @@ class RunData:
             scores = summary["baselines"]
             errors = numbers(scores["baselines"])
             lines.append(f"  {verdict(scores['metric'], float(scores['value']), errors, None)}")
+            lines += [f"  {sentence}" for sentence in weak_phases(scores)]
         if "_journal" in vars(self):
             lines.append(f"  tables: {', '.join(self._areas)}")
             if self.broken:

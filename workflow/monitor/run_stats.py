@@ -7,6 +7,7 @@ import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
@@ -16,6 +17,7 @@ from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
 from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_input
+from workflow.scoring.phases import PHASES
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
@@ -423,8 +425,10 @@ class RunStats:
         if value is None or (metric not in self.baselines and len(self.baselines) >= METRICS):
             return
         errors = {n: e for n, e in numbers(event.get("baselines")).items() if not math.isnan(e)}
-        self.beaten[metric] = bool(better_baselines(value, errors))
-        self.baselines[metric] = verdict(metric, value, errors, number(event.get("floor")))[:-1]
+        weak = weak_phases(event)
+        self.beaten[metric] = bool(weak or better_baselines(value, errors))
+        overall = verdict(metric, value, errors, number(event.get("floor")))
+        self.baselines[metric] = " ".join([overall, *weak])[:-1]
 
     def _ensemble_member(self, event: Event) -> None:
         self.ensemble.add(event)
@@ -508,6 +512,26 @@ def numbers(terms: object) -> dict[str, float]:
         if value is not None:
             found[_term_name(name)] = value
     return found
+
+
+def weak_phases(scores: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each third of the time in which a model loses to persistence."""
+    sentences = []
+    for name in PHASES:
+        with suppress(KeyError, TypeError, ValueError, OverflowError):  # no samples, or damaged
+            phase = scores["phases"][name]
+            if "persistence" not in phase["beaten_by"]:
+                continue
+            own, other = float(phase["value"]), float(phase["baselines"]["persistence"])
+            of = "each simulation"
+            if phase["time_s"]:
+                start, end = phase["time_s"]
+                of = f"the time ({start:g} to {end:g})"
+            sentences.append(
+                f"The model LOSES to persistence in the {name} third of {of}: {own:.3g} against "
+                f"{other:.3g} on {counted(int(phase['samples']), 'sample')}."
+            )
+    return sentences
 
 
 @lru_cache(maxsize=1024, typed=True)  # the same few names come with every loss

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from transforms.normalise import RunningNormaliser
+from workflow.scoring.phases import TimeSpans
 from workflow.scoring.scores import crps
 from workflow.training.validation.baselines import make_comparison
 from workflow.training.validation.neighbours import neighbour_score
@@ -120,3 +121,16 @@ def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     assert neighbour_score(searched[:1]) == {"nearest spectrum": (0.25 + 0.75 + 4.75) / 3}
     # Two neighbours enclose each flow but the lowest, which gives them no error.
     assert neighbour_score(searched) == {"nearest spectrum": pytest.approx(0.25 / 3)}
+
+
+def test_a_run_that_began_without_recording_its_times_has_no_phases():
+    box = Box(index=0, offset=(0,), extent=(1,))
+    sample = Sample(stream="s#2", iteration=0, time_s=50.0, box=box, arrays={})
+    new, resumed = TimeSpans(), TimeSpans()
+    resumed.load_state({})
+    for spans in (new, resumed):
+        spans.add("s", None, 40.0)
+        spans.add("s#2", None, 100.0)
+        spans.load_state(spans.state())
+    assert new.phase_of(sample) == ("early", 40, 60)
+    assert resumed.phase_of(sample) is None

@@ -15,7 +15,7 @@ from rich.text import Text
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.display.next_commands import next_commands, unreached_limit
 from workflow.errors import CheckpointError, DataError
-from workflow.monitor.run_stats import one_line, sanitise
+from workflow.monitor.run_stats import one_line, sanitise, weak_phases
 from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
 from workflow.monitor.wording import (
@@ -113,7 +113,7 @@ def _validation(summary: Summary) -> Rows:
         text = verdict(metric, float(scores["value"]), baselines, None)
         if scores["metric"].endswith("]"):  # such as "W1 of particles[0]"
             text += f"\n{explain_metric(scores['metric'])}"
-        yield "baselines", text
+        yield "baselines", "\n".join([text, *weak_phases(scores)])
     if best := summary.get("best"):
         criterion = best.get("criterion", "loss")
         text = f"step {best['step']}, {criterion} {float(best['loss']):.4g}"

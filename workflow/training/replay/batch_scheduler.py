@@ -36,7 +36,7 @@ from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.training.replay.snapshot import MAX_INSERTED, ReplaySnapshot
-from workflow.types import Array, Batch, Key
+from workflow.types import Array, Batch, Key, Member
 from workflow.utils.prefixes import with_prefixes
 
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
@@ -57,6 +57,7 @@ class BatchScheduler:
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
         on_loss: Receives the samples and the loss of each micro-batch that was trained on.
         on_insert: Receives the fingerprints of each iteration's training samples.
+        on_output: Receives the stream, member and time of each iteration, also without samples.
         capacity: That of a shard; see `ShardSupervisor`.
         checkpointed: See `ShardSupervisor`; it receives the indices of the server's shards.
         groups: The shards of each server. By default, each has its own.
@@ -79,6 +80,7 @@ class BatchScheduler:
         lag: int = 0,
         on_loss: LossListener | None = None,
         on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
+        on_output: Callable[[str, Member | None, float], None] = lambda *output: None,
         capacity: int = 0,
         checkpointed: Callable[[Sequence[int]], Mapping[str, Array]] = lambda parts: {},
         groups: ShardGroups | None = None,
@@ -92,6 +94,7 @@ class BatchScheduler:
         self._lag = lag
         self._on_loss = on_loss
         self._on_insert = on_insert
+        self._on_output = on_output
         self.pacing = pacing
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []
@@ -241,6 +244,8 @@ class BatchScheduler:
             self._note_pace(iteration, waiting=len(ready))
             if self._snapshot is not None:
                 self._snapshot.note_inserted(iteration)
+            output = iteration.stream, iteration.member, iteration.time_s
+            self._after_snapshot(partial(self._on_output, *output))
             if iteration.held_out:
                 self._hold_out(iteration)
                 continue

@@ -28,6 +28,7 @@ from workflow.plugins import parameters_of
 from workflow.protocols import Imagines
 from workflow.scoring import member_scores
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.phases import TimeSpans
 from workflow.state.journal import Journal
 from workflow.training.validation.comparisons import (
     BaselineScores,
@@ -60,6 +61,7 @@ def make_comparison(
     frames: int = 0,
     weights: CellWeights | None = None,
     complete: bool = False,
+    spans: TimeSpans | None = None,
 ) -> Comparison | None:
     """Return the comparison that suits a model, if any. This reads no array's values.
 
@@ -71,6 +73,7 @@ def make_comparison(
         frames: The same if they are earlier states of the array "target", or else 0.
         weights: How the cells of a field count.
         complete: Score all samples, and not just a few.
+        spans: The times of their simulations.
     """
     attributes = ModelAttributes(model)
     cloud = attributes.declared_cloud
@@ -97,7 +100,8 @@ def make_comparison(
     boxes = [sample.box for sample in chosen]
     frames = frames if target == TARGET else 0
     origins = [*map(member_scores.Origin.of, chosen)]
-    return Regression(*common, target, frames, boxes, weights or CellWeights(), origins)
+    phases = [*map(spans.phase_of, chosen)] if spans else []
+    return Regression(*common, target, frames, boxes, weights or CellWeights(), origins, phases)
 
 
 def _choose(
@@ -130,6 +134,7 @@ class BaselineMonitor:
     Attributes:
         latest, others: The fields of the last `BaselineScores`, for the summary.
         weights: Returns how the cells of a field count.
+        spans: The times of the simulations that the validation samples come from.
         replay: Searches the training data, once the run has its replay shards.
     """
 
@@ -147,6 +152,7 @@ class BaselineMonitor:
         self.latest: dict[str, Any] | None = None
         self.others: list[dict[str, Any]] = []
         self.weights: Callable[[], CellWeights] = CellWeights
+        self.spans = TimeSpans()
         self.replay: ReplaySearch | None = None
 
     def due(self) -> bool:
@@ -165,6 +171,7 @@ class BaselineMonitor:
             frames=self._frames,
             weights=self.weights(),
             complete=complete,
+            spans=self.spans,
         )
         if comparison is None or not self._supported[comparison.method]:
             return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 import numpy as np
@@ -32,6 +32,7 @@ class BaselineScores:
         floor: The error that sampling noise alone would cause, if there is any.
         beaten_by: The baselines that are better than the model.
         samples: The number of samples that were scored.
+        phases: The comparison with persistence in each third of the time that has samples.
         members: See `workflow.scoring.member_scores.by_member`. They have an event of their own.
         others: The same comparison by further scores, each with its own event.
     """
@@ -42,6 +43,7 @@ class BaselineScores:
     floor: float | None
     beaten_by: list[str]
     samples: int
+    phases: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     members: Sequence[Mapping[str, Any]] = ()
     others: Sequence[BaselineScores] = ()
 

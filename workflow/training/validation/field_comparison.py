@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
@@ -17,6 +17,7 @@ from workflow.arrays.stored import fetched
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.field_scores import FIELD_SCORES, TrueField, draws_differ, levels_differ
 from workflow.scoring.member_scores import Origin, by_member
+from workflow.scoring.phases import PHASES, Phase
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
 from workflow.training.validation.nearest_design import DesignSearch
 from workflow.training.validation.scoring import Arrays
@@ -27,6 +28,7 @@ from workflow.windows.steps import INPUT, POSITIONS, single_step
 log = logging.getLogger(__name__)
 
 MODEL = "model"
+PERSISTENCE = "persistence"
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class Regression(Comparison):
         boxes: Those of the samples.
         weights: How their cells count.
         origins: Those of the samples.
+        phases: Those of the samples, where they are known.
     """
 
     method = "predict"
@@ -49,6 +52,7 @@ class Regression(Comparison):
     boxes: Sequence[Box]
     weights: CellWeights
     origins: Sequence[Origin] = ()
+    phases: Sequence[Phase | None] = ()
 
     @np.errstate(all="ignore")  # a prediction may not be finite
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
@@ -69,7 +73,7 @@ class Regression(Comparison):
             guesses = {MODEL: drawn}
             if self.frames:
                 start = latest_frame(arrays[INPUT][None], self.frames, channels=len(truth))
-                guesses["persistence"] = start
+                guesses[PERSISTENCE] = start
                 truth = masked_like(start[0], truth)  # nothing is predicted where it was invalid
             cells = self.weights.of(box, arrays, self.target)
             field = TrueField(truth, cells)
@@ -87,11 +91,10 @@ class Regression(Comparison):
         if cells.by_level and any(map(levels_differ, truth)):
             warn_of_shared_scale(self.weights.levels)
         how = self.weights.describe(cells)
-        samples, results = int(defined.any(axis=1).sum()), []
-        for way, each in found.items():
-            errors = {name: float(np.mean(scores, where=defined)) for name, scores in each.items()}
-            metric = f"{way} of {self.target}" + (f" ({how})" if how else "")
-            results.append(scores_of(metric, errors.pop(MODEL), errors, samples=samples))
+        results = [
+            self._scores(f"{way} of {self.target}" + (f" ({how})" if how else ""), each, defined)
+            for way, each in found.items()
+        ]
         return replace(results[0], members=self._by_member(relative), others=results[1:])
 
     def search(self, scores: BaselineScores) -> DesignSearch | None:
@@ -100,6 +103,35 @@ class Regression(Comparison):
             return None
         is_relative = scores.metric.startswith("VRMSE")
         return DesignSearch(self.samples, self.normalisation, self.target, is_relative)
+
+    def _scores(
+        self, metric: str, errors: Mapping[str, Any], defined: Array, power: float = 1.0
+    ) -> BaselineScores:
+        """Average errors (samples, channels) where they are `defined`, in all and by phase.
+
+        The means are raised to a `power`.
+        """
+
+        def compare(names: Iterable[str], where: Array) -> BaselineScores:
+            means = {name: float(np.mean(errors[name], where=where) ** power) for name in names}
+            return scores_of(metric, means.pop(MODEL), means, samples=int(where.any(axis=1).sum()))
+
+        phases: dict[str, dict[str, Any]] = {}
+        has_phases = PERSISTENCE in errors and len(self.phases) == len(defined)
+        for name in PHASES if has_phases else ():
+            inside = np.array([phase is not None and phase.name == name for phase in self.phases])
+            if not defined[inside].any():
+                continue
+            own = compare([MODEL, PERSISTENCE], defined & inside[:, None])
+            times, *others = {phase[1:] for phase in self.phases if phase and phase.name == name}
+            phases[name] = {
+                "value": own.value,
+                "baselines": own.baselines,
+                "beaten_by": own.beaten_by,
+                "samples": own.samples,
+                "time_s": None if others else list(times),
+            }
+        return replace(compare(errors, defined), phases=phases)
 
     def _by_member(self, errors: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Group the errors, each of which has one entry per sample."""
@@ -113,13 +145,9 @@ class Regression(Comparison):
         truth = np.stack(means.pop("truth"))
         guesses = {name: np.stack(values) for name, values in means.items()}
         guesses["mean"] = np.nanmean(truth, axis=0)
-        valid = ~np.isnan(truth)
-        errors = {
-            name: float(np.sqrt(np.square(guess - truth).mean(where=valid)))
-            for name, guess in guesses.items()
-        }
-        scores = scores_of(f"RMSE of {self.target}", errors.pop(MODEL), errors, samples=len(truth))
-        members = self._by_member({n: np.square(guess - truth) for n, guess in guesses.items()})
+        squares = {name: np.square(guess - truth) for name, guess in guesses.items()}
+        scores = self._scores(f"RMSE of {self.target}", squares, ~np.isnan(truth), power=0.5)
+        members = self._by_member(squares)
         for member in members:
             member["errors"] = {name: square**0.5 for name, square in member["errors"].items()}
         return replace(scores, members=members)

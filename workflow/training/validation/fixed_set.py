@@ -18,12 +18,13 @@ from workflow.contract import DataContract, differences
 from workflow.errors import BillowError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import ContractCheck, takes_other_parameters
-from workflow.ingest.local.offline import find_recordings
+from workflow.ingest.local.offline import each_frame, find_recordings
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.unseen_data import Data, is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
-from workflow.types import Member, Sample
+from workflow.scoring.phases import TimeSpans
+from workflow.types import Dropped, Frame, Member, Sample
 from workflow.windows import Instant, ModelStep
 from workflow.windows.steps import EDGES
 
@@ -54,6 +55,9 @@ class FixedSet:
 
     `cut` gives a sample the size of a training sample.
 
+    Attributes:
+        spans: The times of its simulations.
+
     Raises:
         ConfigError: The data cannot be read, or gives no samples or some of different shapes.
     """
@@ -73,6 +77,7 @@ class FixedSet:
         self._contracts: list[tuple[DataContract, ContractCheck]] = []  # of each series
         self._simulations: dict[tuple[str, int], int] = {}  # by stream and member
         self._count = 0
+        self.spans = TimeSpans()
         limit = self._config.validation.max_samples
         rng = np.random.default_rng(0)  # so that runs with different seeds can be compared
         try:
@@ -138,12 +143,18 @@ class FixedSet:
             pipeline = Pipeline(self._chain, seed=0, contract=contract, where=where)
             if pipeline.windows is not None:
                 pipeline.windows.held_out = True
-            for sample in series.samples(pipeline):
+            frames = map(self._note_time, each_frame(series.iterations))
+            for sample in pipeline.samples(frames, series.report.records):
                 self._count += 1
                 yield replace(self._cut(sample), member=self._member(sample))
             self._contracts.append((pipeline.contract, ContractCheck((), where=f"{where}: ")))
 
-    def _member(self, sample: Sample) -> Member | None:
+    def _note_time(self, frame: Frame | Dropped) -> Frame | Dropped:
+        if isinstance(frame, Frame):
+            self.spans.add(frame.stream, self._member(frame), frame.time_s)
+        return frame
+
+    def _member(self, sample: Sample | Frame) -> Member | None:
         """Number the members of all series consecutively."""
         if sample.member is None:
             return None

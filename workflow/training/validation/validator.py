@@ -70,6 +70,7 @@ class Validator:
     Attributes:
         windows: The validation samples.
         baselines: Compares the model with its baselines.
+        spans: The times of the source's simulations.
         matrix: The loss on each window after each pass.
         trained: Recognises the training samples.
         busy_s: Learner time spent on the passes.
@@ -111,6 +112,7 @@ class Validator:
             learner = None
         self._previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames)
+        self.spans = self.baselines.spans
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0
         self._requested = 0  # the index of the last pass, counted in intervals since step 0
@@ -364,7 +366,7 @@ class Validator:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """Return the windows, the forgetting matrix and the fingerprints as arrays."""
+        """Return the windows, the forgetting matrix, the times and the fingerprints as arrays."""
         own = {
             "held": np.array(self._completed, dtype=np.int64),
             "units": np.array(self._units, dtype=np.int64),
@@ -372,13 +374,14 @@ class Validator:
         }
         if not self.has_scale:
             own |= {UNIT_MOMENTS + name: array for name, array in self._unit_moments.items()}
-        return self.windows.state() | self.matrix.state() | own
+        return self.windows.state() | self.matrix.state() | self.spans.state() | own
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state; raise CheckpointError if it is corrupt."""
         self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
+        self.spans.load_state(state)
         self._units = int(state.get("units", 0))
         self._unit_moments = {n: np.asarray(a) for n, a in under(UNIT_MOMENTS, state).items()}
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
@@ -386,6 +389,7 @@ class Validator:
     def load_without_samples(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state, except for the windows and their losses."""
         self._requested = self._completed = int(state["held"])
+        self.spans.load_state(state)
         self._units = int(state.get("units", 0))
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
 

@@ -1,0 +1,76 @@
+"""The early, middle and late third of a simulation, whose length is not known in advance."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from workflow.types import Array, Member, Sample
+
+PHASES = ("early", "middle", "late")
+KEY = "time_spans"  # in a checkpoint's validation state
+
+
+class Phase(NamedTuple):
+    """A third of a simulation's time."""
+
+    name: str
+    start_s: float
+    end_s: float
+
+
+class TimeSpans:
+    """The first and the last time so far of each simulation that may have validation samples.
+
+    Attributes:
+        has_ended: Returns whether all outputs were added. Until then, a running member has no
+            phases, since its thirds would not be those of the finished ones.
+    """
+
+    def __init__(self) -> None:
+        self.has_ended: Callable[[], bool] = lambda: True
+        self._spans: dict[str, tuple[float, float]] = {}
+        self._running: tuple[int, ...] = ()
+        self._has_start = True
+
+    def add(self, stream: str, member: Member | None, time_s: float) -> None:
+        """Take the next output, whether or not it gives a sample."""
+        if member is not None:
+            self._running = member.running or (member.index,)
+        if math.isfinite(time_s) and (member is None or member.held_out):
+            name = _simulation(stream, member)
+            first, last = self._spans.get(name, (time_s, time_s))
+            self._spans[name] = min(first, time_s), max(last, time_s)
+
+    def phase_of(self, sample: Sample) -> Phase | None:
+        """Return the third that contains a sample's time, if it is known."""
+        first, last = self._spans.get(_simulation(sample.stream, sample.member), (0.0, 0.0))
+        if not (self._has_start and first < last and first <= sample.time_s <= last):
+            return None
+        if sample.member and sample.member.index in self._running and not self.has_ended():
+            return None
+        index = min(2, int(3 * (sample.time_s - first) / (last - first)))
+        third = (last - first) / 3
+        return Phase(PHASES[index], first + index * third, first + (index + 1) * third)
+
+    def state(self) -> dict[str, Array]:
+        """Return JSON bytes under `KEY`, or nothing if the first outputs were missed."""
+        text = json.dumps({"spans": self._spans, "running": self._running}, default=float)
+        return {KEY: np.frombuffer(text.encode(), np.uint8)} if self._has_start else {}
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Restore a saved state. A run that began without recording its times has no phases."""
+        self._has_start = KEY in state
+        if self._has_start:
+            saved = json.loads(np.asarray(state[KEY]).tobytes())
+            self._spans = {name: (first, last) for name, (first, last) in saved["spans"].items()}
+            self._running = tuple(saved["running"])
+
+
+def _simulation(stream: str, member: Member | None) -> str:
+    name = stream.partition("#")[0]  # its restarts continue it
+    return name if member is None else f"{name}/{member.index}"
