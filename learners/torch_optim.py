@@ -121,12 +121,12 @@ class ScheduledOptimizer:
     def __init__(self, optimizer: Any, scheduler: Any, steps: int | None = None) -> None:
         self.state, self.param_groups = optimizer.state, optimizer.param_groups
         self._optimizer, self._scheduler, self._position = optimizer, scheduler, 0
-        self._steps = steps or getattr(scheduler, "total_steps", None)  # OneCycleLR has no more
+        self._held_after = steps or getattr(scheduler, "total_steps", None)  # as in OneCycleLR
         optimizer._opt_called = True  # or torch warns when a restored schedule catches up
 
     def at(self, step: int) -> None:
         """Advance to a training step. A finite schedule keeps its last rate."""
-        step = min(step, self._steps - 1) if self._steps else step
+        step = min(step, self._held_after - 1) if self._held_after else step
         while self._position < step:
             self._scheduler.step()
             self._position += 1

@@ -25,8 +25,8 @@ from workflow.errors import CheckpointError
 from workflow.types import Array
 
 MAX_VALUES = 2**10  # in a tensor that is saved as an attribute
-# Attributes that other parts of the state cover, or that only serve PyTorch's warnings.
-IGNORED = frozenset({"state", "param_groups", "_opt_called"})
+# Attributes that other parts of the state or the plan cover, or that serve PyTorch's warnings.
+IGNORED = frozenset({"state", "param_groups", "_opt_called", "_held_after"})
 DESCRIBED = "?"  # begins an entry that cannot be decoded, and so must not change
 PURE = "lr_lambdas"  # a scheduler's functions of the step
 
