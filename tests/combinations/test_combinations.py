@@ -26,10 +26,6 @@ UNSEEN_OUTPUTS = 7
 
 # The seeds with which a test is known to fail, and the reason.
 EXPECTED_FAILURES = {
-    "test_check_counts_the_steps_and_samples_of_the_run": (
-        (10, 19, 24, 33, 39, 47, 53, 54),
-        "The plan counts the steps wrongly.",
-    ),
     "test_an_interrupted_run_ends_like_an_unbroken_one": (
         (7,),
         "The delivered statistics depend on how far replay has read ahead.",
@@ -119,7 +115,7 @@ def test_check_counts_the_steps_and_samples_of_the_run(trial):
     plan, summary = billow.check(trial.config), trial.run.summary
     if not (plan and plan["steps"]):
         pytest.skip("`check` did not count this source in time")
-    assert plan["steps"] == pytest.approx(summary["training_steps"], abs=3)  # it says "about"
+    assert plan["steps"] == summary["training_steps"]
     if not trial.features.limits_steps:
         assert plan["samples"] == summary["samples"]
 
