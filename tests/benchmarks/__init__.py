@@ -1,0 +1,1 @@
+"""Every benchmark that is short enough still runs."""

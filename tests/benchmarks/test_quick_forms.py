@@ -1,0 +1,58 @@
+"""Run `billow bench NAME --quick`. Nothing is asserted about the figures."""
+
+import json
+
+import pytest
+
+from tests.support.command_line import started
+from workflow.cli.app import _benchmarks
+
+pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
+
+NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or OpenFOAM
+    "collective",
+    "diagnosis_live",
+    "large_fields",
+    "openfoam",
+    "two_hosts",
+}
+TAKE_MINUTES = {"attack", "diagnosis", "stages", "whole_job"}
+UNMEASURED = {  # probably a minute or more; remove a name once its duration is recorded
+    "all_reduce",
+    "density",
+    "deploy",
+    "driver_load",
+    "ensemble",
+    "feed",
+    "fields",
+    "gpu_model",
+    "hosts",
+    "inversion",
+    "khi_3d",
+    "ks",
+    "long_rollouts",
+    "many_learners",
+    "pic",
+    "posterior",
+    "pressure",
+    "recovery",
+    "scale",
+    "steering",
+    "step",
+    "stream",
+    "workflow",
+}
+LEFT_OUT = NEED_A_SPECIAL_MACHINE | TAKE_MINUTES | UNMEASURED
+CASES = [
+    pytest.param(name, marks=pytest.mark.covers(f"{module.replace('.', '/')}.py"))
+    for name, module in _benchmarks().items()
+    if name not in LEFT_OUT
+]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_quick_form_gives_its_rows(name, tmp_path):
+    results = tmp_path / "results.json"
+    with started(tmp_path, "bench", name, "--quick", "--json", results, cwd=tmp_path) as process:
+        assert process.wait(timeout=380) == 0, process.output()
+    assert json.loads(results.read_text())["rows"]
