@@ -48,6 +48,7 @@ SECTIONS = {
         ["learners.unet:", "learners.graph_network:", "learners.flows:", "learners.components."],
     ),
     "Optimizers": ("`learners.optimizer`", ["learners.optimizers:"]),
+    "Schedules": ("`learners.schedule`", ["learners.torch_optim:"]),
     "Replay policies": (
         "`replay.keep`, `replay.evict` and `replay.draw`",
         ["learners.replay_policies:"],
@@ -78,13 +79,13 @@ PLUGINS = {
     ),
     "learners.autoencoder": "PointCloudVAE",
     "learners.components.distances": "Chamfer Sinkhorn Sliced",
-    "learners.components.losses": "RelativeError",
+    "learners.components.losses": "RelativeError RootMeanSquareError",
     "learners.deploy.skipping": "StochasticSkipping",
     "learners.flows": "Conditional Joint",
     "learners.graph_network": "GraphNetwork",
     "learners.inversion": "SpectrumInversion",
     "learners.mixture": "CloudMixture",
-    "learners.optimizers": "Adam SGD",
+    "learners.optimizers": "Adam SGD Soap",
     "learners.posterior": "CalibratedInversion",
     "learners.reducers": (
         "AdaptiveClipping Bucketing Bulyan CentredClipping GeometricMedian Krum Mean "
@@ -94,6 +95,7 @@ PLUGINS = {
     "learners.replay_policies": "ByLoss Everyone Oldest TimeBalanced Uniform",
     "learners.supervised": "Supervised",
     "learners.temporal": "CloudFromHistory",
+    "learners.torch_optim": "InverseSquareRoot",
     "learners.unet": "UNet",
     "producers.beams": "CounterBeams",
     "producers.flow": "VortexFlow",
@@ -223,7 +225,7 @@ def _settings(plugin: Any) -> Iterator[tuple[str, Any, Any]]:
     fields = dataclasses.fields(plugin) if is_dataclass else ()
     made = {f.name: f.default_factory() for f in fields if callable(f.default_factory)}
     for name, parameter in inspect.signature(plugin).parameters.items():
-        if name in hints:
+        if name in hints and name not in ("params", "optimizer"):  # which the run supplies
             yield name, hints[name], made.get(name, parameter.default)
 
 

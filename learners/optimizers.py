@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
+from learners.components.soap import Soap as Soap
 from workflow.errors import ConfigError
 
 

@@ -19,7 +19,7 @@ from learners.components.field_memory import (
     set_channel_count,
     with_memory,
 )
-from learners.components.losses import RelativeError
+from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
@@ -372,7 +372,7 @@ class Supervised:
         # A context describes all samples, so none may be left out. It has the mask instead.
         if valid is not None and (output.shape == target.shape or not keywords):
             output, target = self._without_invalid_cells(output, target, valid)
-            if type(loss) is RelativeError:
+            if type(loss) in (RelativeError, RootMeanSquareError):
                 return {"total": loss(output, target, valid)}
             if self._has_torch_loss and not self.predicts_logits:  # a mean that is 0 without errors
                 return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}

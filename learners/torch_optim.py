@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -133,6 +134,27 @@ class ScheduledOptimizer:
 
     def step(self) -> None:
         self._optimizer.step()
+
+
+class InverseSquareRoot(lr_scheduler.LRScheduler):
+    """Divide the learning rate by sqrt(1 + step / timescale).
+
+    It needs no length of the run, and with `learners.ema` it suits a stop at any step.
+
+    Args:
+        optimizer: The optimizer.
+        timescale: In steps. The rate is halved after three times as many.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, timescale: float = 100) -> None:
+        if not timescale > 0:
+            raise ConfigError(f"InverseSquareRoot.timescale must be positive, got {timescale}.")
+        self.timescale = timescale
+        super().__init__(optimizer)
+
+    def get_lr(self) -> list[float | Tensor]:
+        """Return the rate of each parameter group."""
+        return [lr / math.sqrt(1 + self.last_epoch / self.timescale) for lr in self.base_lrs]
 
 
 def has_scheduler(optimizer: Any) -> bool:

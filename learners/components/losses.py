@@ -38,6 +38,27 @@ class RelativeError(nn.Module):
         return (norms / (math.sqrt(cells.shape[2]) * spread)).mean()
 
 
+class RootMeanSquareError(nn.Module):
+    """The mean of the samples' root mean square errors.
+
+    Its gradient has the same size for every sample. Under the mean squared error, the quiet phases
+    of a simulation count for almost nothing. Cells that are not `valid` are left out.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+
+    def forward(self, output: Tensor, target: Tensor, valid: Tensor | None = None) -> Tensor:
+        errors = (output - target).reshape(len(target), -1)
+        if valid is None:
+            norms: Tensor = torch.linalg.vector_norm(errors, dim=1)
+            return norms.mean() / math.sqrt(errors.shape[1])
+        valid = valid.reshape(errors.shape)
+        norms = torch.linalg.vector_norm(errors * valid, dim=1)
+        cells = valid.sum(dim=1)
+        return (norms / cells.clamp(min=1).sqrt()).sum() / cells.count_nonzero().clamp(min=1)
+
+
 def kl_to_standard_normal(mean: Tensor, variance: Tensor) -> Tensor:
     """KL divergence of N(mean, variance) from N(0, 1), summed over the latent: (batch,)."""
     return 0.5 * (mean.square() + variance - 1.0 - variance.log()).sum(dim=1)

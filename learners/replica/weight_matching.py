@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from learners.components.change_scale import BUFFER
+from learners.components.complex_values import as_real
 from learners.components.field_memory import CHANNELS
 from learners.replica.state_files import SavedState
 from learners.runtime.compiled import plain_names
-from learners.state.layout import as_real
 from learners.state.snapshots import WEIGHTS, load_weights, weight_tensors
 from learners.supervised import LOSS, NetworkWithLoss
 from workflow.types import Array

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from learners.components.complex_values import as_real
 from learners.learner import TorchLearner
 from learners.runtime.environment import deterministic_torch
 from learners.stages import partition
@@ -16,7 +17,6 @@ from learners.stages.heads import head_shape
 from learners.stages.links import copy_message
 from learners.stages.stage import Message, Stage, head_inputs, trace_model
 from learners.stages.trace import without_weights
-from learners.state.layout import as_real
 from learners.state.snapshots import load_weights, view_weights
 from workflow.averaging.pipeline import Split
 from workflow.config.schema import StagesConfig

@@ -10,12 +10,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.components.complex_values import as_real
 from learners.learner import LAST_STEP, SKIPPED
 from learners.networks import seeded_rng, update_seed
 from learners.protocols import Optimizer
 from learners.stages.stage import Pass, Stage
 from learners.state.buffers import Buffers
-from learners.state.layout import UNUSED, FlatLayout, as_real
+from learners.state.layout import UNUSED, FlatLayout
 from learners.state.snapshots import (
     GROUPS,
     OPTIMIZER,

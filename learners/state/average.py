@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from learners.state.layout import as_real
+from learners.components.complex_values import as_real
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import AVERAGE
 from workflow.types import Array

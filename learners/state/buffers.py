@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from learners.state.layout import as_real
+from learners.components.complex_values import as_real
 from workflow.errors import ConfigError
 
 YES = torch.tensor(True)

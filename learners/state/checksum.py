@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor, nn
 
-from learners.state.layout import as_real
+from learners.components.complex_values import as_real
 
 MODULUS = 2**52 - 1  # so that a checksum travels exactly as a float64
 SMALL_BYTES = 2**18  # smaller tensors are joined first, which saves calls

@@ -16,13 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from learners.components.complex_values import as_real
+
 LARGE_VALUES = 2**15  # in a tensor, from which a call of its own costs less than a second pass
 UNUSED = 2.0**-40  # too small to influence distance-based rules
-
-
-def as_real(tensor: Tensor) -> Tensor:
-    """View a complex tensor as (..., 2) real numbers; return others unchanged."""
-    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 def _lacks_gradient(parameter: nn.Parameter) -> bool:

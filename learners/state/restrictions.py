@@ -11,6 +11,7 @@ from collections.abc import Iterable
 import torch
 from torch import nn
 
+from learners.components.soap import Soap
 from learners.protocols import Optimizer
 from learners.state.snapshots import ENCODED, GROUPS, WEIGHTS, OptimizerState, view_weights
 from learners.torch_optim import has_scheduler
@@ -41,7 +42,8 @@ def check_gradients_only(setting: str, network: nn.Module, optimizer: Optimizer)
     if has_scheduler(built):
         raise refusal(setting, "torch's learning-rate schedulers")
     kind = type(built)
-    if kind.__module__.startswith("torch.") and kind.__name__ not in ELEMENTWISE:
+    is_known = kind.__module__.startswith("torch.") or isinstance(built, Soap)
+    if is_known and kind.__name__ not in ELEMENTWISE:
         raise refusal(setting, f"the optimizer {kind.__name__}")
     if _has_shared_state(optimizer, parameters):
         raise refusal(

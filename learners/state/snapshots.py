@@ -13,12 +13,13 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from learners.components.complex_values import as_real
 from learners.optimizers import SGD, Adam
 from learners.protocols import Optimizer, OptimizerInstance
 from learners.runtime.compiled import plain_names
 from learners.state.buffers import dense_buffers, same_values
 from learners.state.group_state import GroupState
-from learners.state.layout import FlatLayout, as_real
+from learners.state.layout import FlatLayout
 from learners.state.schedule_state import ScheduleState
 from learners.torch_optim import Scheduled, TorchOptimizer
 from workflow.errors import CheckpointError

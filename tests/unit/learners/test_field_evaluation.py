@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from learners.components.losses import RelativeError
+from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.evaluation.fields import FieldEvaluation, vrmse
 from learners.supervised import Supervised
 from learners.unet import UNet
@@ -49,6 +49,23 @@ def test_the_relative_loss_of_a_masked_field_is_that_of_its_valid_cells():
     arrays = {"input": output, "target": truth * valid, "target:valid": valid}
     found = model.losses(model.build(), arrays, None)["total"]
     torch.testing.assert_close(found, RelativeError()(output[..., 6:], truth[..., 6:]))
+
+
+@pytest.mark.parametrize("first_valid", [(0, 0, 0), (6, 2, 16)])
+def test_the_rms_loss_is_the_mean_of_the_samples_errors_on_their_valid_cells(first_valid):
+    model = Supervised(network=torch.nn.Identity, loss=RootMeanSquareError)
+    truth, errors = torch.randn(2, 3, 2, 16, generator=torch.Generator().manual_seed(0))
+    errors *= torch.tensor([0.0, 10.0, 0.1])[:, None, None]
+    output = (truth + errors).requires_grad_()
+    arrays = {"input": output, "target": truth}
+    if any(first_valid):
+        valid = (torch.arange(16) >= torch.tensor(first_valid)[:, None, None]).expand(truth.shape)
+        arrays |= {"target": truth * valid, "target:valid": valid}
+    found = model.losses(model.build(), arrays, None)["total"]
+    found.backward()
+    kept = [e[:, first:].numpy() for e, first in zip(errors, first_valid, strict=True)]
+    assert found.item() == pytest.approx(np.mean([np.sqrt(np.mean(e**2)) for e in kept if e.size]))
+    assert output.grad.isfinite().all()
 
 
 def test_the_relative_loss_is_the_vrmse_and_has_a_gradient_without_error():

@@ -50,6 +50,8 @@ for plugin in Adam(lr=0.1), SGD(lr=0.1, momentum=0.9):
     weight = torch.nn.Parameter(torch.ones(3))
     (weight * weight).sum().backward()
     plugin.build({"weight": weight}).step()
+from learners.components.soap import Soap
+Soap([weight]).step()
 sys.exit("torch._dynamo" in sys.modules)
 """
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from learners.components.complex_values import as_real
 from learners.peers.collective import ALIGNMENT, _aligned
 from learners.state.checksum import WeightChecksum
-from learners.state.layout import as_real
 
 
 class Mixed(nn.Module):
