@@ -2,7 +2,8 @@
 
 A sample that leaves the recent buffer becomes a candidate for the reservoir. Admission, eviction
 and sampling are set by the policies in learners/replay_policies.py. By default, the reservoir is a
-uniform random subset of all candidates and is sampled uniformly.
+uniform random subset of all candidates and is sampled uniformly. The boxes of an output enter in a
+random order, so that a sample's chance of being drawn does not depend on its box.
 
 A shard copies small samples, and keeps references to large ones; see `arrays.stored`. It serves
 both raw, in a recipe that the learner completes.
@@ -11,6 +12,7 @@ both raw, in a recipe that the learner completes.
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -40,7 +42,8 @@ from workflow.protocols import BatchLoss, Normaliser
 from workflow.types import Array, Batch, Key, Sample
 from workflow.windows.steps import EDGES
 
-KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
+KEEP, LATENT, ORDER = 1, 2, 3  # RNG spawn keys for admission, latent noise and the order of boxes
+RECENT_BYTES = 2**30  # up to which a recent buffer grows to hold an output
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its samples
@@ -67,6 +70,10 @@ class Shard:
         ragged: Whether samples may differ in size and type; see `workflow.abilities.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
         defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
+        grows: Whether the recent buffer grows beyond `now`, to hold its share of a batch and, up
+            to 1 GiB, the newest iteration.
+        fair: False continues a run of an earlier release. That inserts boxes by their index, rounds
+            the replayed share down, and does not draw evenly after the stream's end.
     """
 
     def __init__(
@@ -89,6 +96,8 @@ class Shard:
         ragged: bool = False,
         sampler: Sampler | None = None,
         defers: bool = False,
+        grows: bool = False,
+        fair: bool = True,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
@@ -107,10 +116,12 @@ class Shard:
         self._digests = digests  # votes are checked against the shard's own batch digest
         self._normaliser = normaliser
         self._names = arrays
-        self._recent_size = now
+        self._recent_size = max(now, math.ceil(rows * (1 - replayed))) if grows else now
         self._reservoir_size = reservoir
-        self._replayed = int(rows * replayed + 1e-9)  # reservoir samples per batch
         self._fraction = replayed
+        self._grows = grows
+        self._fair = fair
+        self._has_ended = False
         self._ragged = ragged
         self._sampler = sampler
         self._defers = defers
@@ -142,7 +153,7 @@ class Shard:
         return bool(self._recent)
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Insert iterations in the given order, and the samples of each by box index.
+        """Insert iterations in the given order, and the samples of each in a seeded random one.
 
         Returns:
             The buffer occupancies (`now`, `reservoir`), the total ever inserted (`seen`), the keys
@@ -156,25 +167,42 @@ class Shard:
         shapes = dict(self._store.shapes) if self._store else {}
         for sample in samples:
             self._check(sample, shapes)
-        if self._store is None and samples:
-            shapes |= {name: a.shape for name, a in context_of(samples[0].arrays).items()}
-            self._store = self._make_store(shapes, samples[0].arrays)
         unseen: list[Key] = []
         refused: list[tuple[Key, str]] = []
-        # Samples arrive grouped by transform actor, whose number must not affect the result.
-        iterations = groupby(samples, key=lambda s: (s.stream, s.iteration))
-        ordered = [s for _, boxes in iterations for s in sorted(boxes, key=lambda s: s.key)]
-        for given in ordered:
-            new = self._refusal(given) or self._storable(given)
-            if isinstance(new, str):
-                refused.append((given.key, new))
-                continue
-            if len(self._recent) == self._recent_size:
-                gone = self._submit(self._recent.popleft())
-                if gone is not None:
-                    unseen += self._leave(gone)
-            self._take(new)
+        for _, boxes in groupby(samples, key=lambda s: (s.stream, s.iteration)):
+            iteration = self._in_order([*boxes])
+            capacity = self._recent_capacity(iteration)
+            if self._store is None:
+                shapes |= {name: a.shape for name, a in context_of(samples[0].arrays).items()}
+                self._store = self._make_store(shapes, samples[0].arrays, recent=capacity)
+            for given in iteration:
+                new = self._refusal(given) or self._storable(given)
+                if isinstance(new, str):
+                    refused.append((given.key, new))
+                    continue
+                while len(self._recent) >= capacity:
+                    gone = self._submit(self._recent.popleft())
+                    if gone is not None:
+                        unseen += self._leave(gone)
+                self._take(new)
         return self._report(unseen, refused)
+
+    def _in_order(self, iteration: list[Sample]) -> list[Sample]:
+        """Return the samples of one iteration in the order in which they enter."""
+        # They arrive grouped by transform actor, whose number must not affect the result.
+        by_box = sorted(iteration, key=lambda sample: sample.key)
+        if len(by_box) == 1 or not self._fair:
+            return by_box
+        seeds = np.random.SeedSequence([self._seed, self._part, self._seen], spawn_key=(ORDER,))
+        return [by_box[i] for i in np.random.default_rng(seeds).permutation(len(by_box))]
+
+    def _recent_capacity(self, iteration: Sequence[Sample]) -> int:
+        """Return the size of the recent buffer while this iteration is the newest."""
+        if not self._grows or len(iteration) <= self._recent_size:
+            return self._recent_size
+        size_bytes = sum(s.arrays[name].nbytes for s in iteration for name in self._names)
+        fitting = len(iteration) * RECENT_BYTES // max(size_bytes, RECENT_BYTES)
+        return max(self._recent_size, fitting)
 
     def discard_lost(self) -> Mapping[str, Any]:
         """Remove the samples whose frames were lost, and report as `insert` does."""
@@ -284,9 +312,9 @@ class Shard:
         self._seen += 1
 
     def _make_store(
-        self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array]
+        self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array], *, recent: int
     ) -> SampleStore | ReferenceStore:
-        """Return storage for samples like `example`."""
+        """Return storage for samples like `example`, of which so many may be recent."""
         if self._ragged:
             return ReferenceStore(shapes, ragged=True)
         pieces = stored.pieces_in(example[name] for name in shapes)
@@ -295,7 +323,7 @@ class Shard:
         spills = large and any(piece.source.spills for piece in pieces)
         if spills or (has_room and (large or EDGES in shapes)):
             return ReferenceStore(shapes)
-        slots = self._recent_size + self._reservoir_size
+        slots = max(recent, self._recent_size) + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
 
     def _submit(self, slot: int) -> int | None:
@@ -336,6 +364,10 @@ class Shard:
 
     # ------------------------------------------------------------ batches out
 
+    def set_ended(self, has_ended: bool) -> None:
+        """Say whether the following batches are for steps after the end of the stream."""
+        self._has_ended = has_ended
+
     def batch(
         self,
         step: int,
@@ -346,11 +378,10 @@ class Shard:
     ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
-        A fraction `replayed` of the batch (rounded down) comes from the reservoir and the rest from
-        the recent buffer; each makes up for a shortfall in the other. Samples repeat only if the
-        shard holds fewer than `rows`: the batch then has the whole reservoir once, and recent
-        samples fill the rest as evenly as possible. A batch of one sample is replayed with
-        probability `replayed`. An empty shard gives an empty batch.
+        On average, a fraction `replayed` of the batch comes from the reservoir, as far as that has
+        enough samples. The recent buffer supplies the rest, and repeats its samples evenly if it
+        has too few. After the stream's end, both count as one reservoir. An empty shard gives an
+        empty batch.
 
         Args:
             step: Training step.
@@ -410,16 +441,33 @@ class Shard:
         now = np.array(self._recent, dtype=np.intp)
         if len(now) == 0:
             return now, 0
-        wanted = self._replayed
-        if self._batch_size == 1:
-            wanted = int(rng.random() < self._fraction)
-        replayed = min(self._taken, max(wanted, self._batch_size - len(now)))
+        if self._has_ended and self._fair:
+            return self._choose_among_all(now, rng)
+        replayed = min(self._taken, self._replayed_count(rng))
         from_now = self._batch_size - replayed
         rounds, rest = divmod(from_now, len(now))
         again = [rng.permutation(now) for _ in range(rounds)]
         fresh = rng.choice(now, rest, replace=False)
         places = self._draw.draws(self._held(), replayed, rng)
         return np.concatenate([*again, fresh, self._reservoir[places]]), from_now
+
+    def _replayed_count(self, rng: np.random.Generator) -> int:
+        """Return how many samples of a batch should come from the reservoir."""
+        share = self._batch_size * self._fraction
+        whole = int(share + 1e-9)
+        if self._fair or self._batch_size == 1:
+            rounded = whole + int(rng.random() < share - whole)
+        else:
+            rounded = whole
+        return rounded if self._fair else max(rounded, self._batch_size - len(self._recent))
+
+    def _choose_among_all(self, now: Array, rng: np.random.Generator) -> tuple[Array, int]:
+        """Like `_choose_slots`, without a preference for either buffer."""
+        slots = np.concatenate([now, self._reservoir[: self._taken]])
+        rounds, rest = divmod(self._batch_size, len(slots))
+        drawn = self._draw.draws(ReservoirView(self._about, slots), rest, rng)
+        places = np.sort(np.concatenate([*[np.arange(len(slots))] * rounds, drawn]))
+        return slots[places], int(np.searchsorted(places, len(now)))
 
     def _learn(self, keys: Sequence[Key], loss: float) -> None:
         """Attribute a batch's loss to its samples that are still stored; see `ByLoss`."""
@@ -491,7 +539,7 @@ class Shard:
                 f"The state of replay shard {self._part} is truncated: it declares {held} samples, "
                 f"but its arrays have lengths {sorted(found)}. Use an earlier checkpoint."
             )
-        if now > self._recent_size or reservoir > self._reservoir_size:
+        if (now > self._recent_size and not self._grows) or reservoir > self._reservoir_size:
             raise CheckpointError(
                 f"The state of replay shard {self._part} does not fit: the capacity is recent "
                 f"{self._recent_size} and reservoir {self._reservoir_size}, got {now} and "
@@ -506,7 +554,8 @@ class Shard:
         for i, slot in enumerate(slots):
             arrays = joined[i] if joined else {name: a[i] for name, a in data.items()}
             if self._store is None:
-                self._store = self._make_store({n: a.shape for n, a in arrays.items()}, arrays)
+                shapes = {name: array.shape for name, array in arrays.items()}
+                self._store = self._make_store(shapes, arrays, recent=now)
             try:
                 self._store.put(slot, arrays)
             except PayloadLost:

@@ -25,6 +25,9 @@ SINGLE_RANGE = (1e-30, 1e30)  # magnitudes that float32 holds well
 class ChannelNormaliser(RunningNormaliser):
     """Normalise arrays (channels, *grid) by channel. The field transforms use it by default.
 
+    A channel keeps the mean of the first batch while that lies within one standard deviation of
+    the running mean, so that a quiet state keeps its normalised value under trained weights.
+
     A channel that has been constant so far is divided by its magnitude, so that other values stay
     of order one in any unit. Cells that are NaN are left out of the statistics, and stay NaN.
 
@@ -101,6 +104,26 @@ class ChannelNormaliser(RunningNormaliser):
             elif key.endswith("/uncentred") and key in old:
                 merged[key] = old[key]
         return merged
+
+    def steady(self, earlier: Moments, running: Moments) -> Moments:
+        """Return the running moments, with each mean as near to its earlier value as they allow.
+
+        The standard deviation follows the data, because a network suffers little from a change of
+        scale. A shift moves the state around which it has learned small changes.
+        """
+        if self.freeze_after is not None:
+            return running
+        uncentred = {*self.uncentred}
+        if self.history and uncentred & {INPUT, TARGET}:
+            uncentred |= {INPUT, TARGET}
+        moments = dict(running)
+        for key in running.keys() & earlier.keys():
+            name, _, part = key.rpartition("/")
+            if part == "mean" and self._has_channels(name) and name not in uncentred:
+                mean, variance = _statistics(name, running)
+                std = np.sqrt(variance)
+                moments[key] = np.clip(earlier[key], mean - std, mean + std)
+        return moments
 
     def _has_built_in_merge(self) -> bool:
         return type(self).merge is ChannelNormaliser.merge
@@ -301,7 +324,9 @@ def _in_blocks(
 ) -> Array:
     """Apply a formula by channel. For large grids, its float64 values stay in the cache."""
     cells = math.prod(stacked.shape[stacked.ndim - mean.ndim + 1 :])
-    if cells <= BLOCK:
+    per_channel = (*stacked.shape[-mean.ndim :][:1], *[1] * (mean.ndim - 1))
+    is_by_channel = mean.shape == std.shape == per_channel  # a subclass's `scale` need not be
+    if cells <= BLOCK or not is_by_channel:
         return formula(stacked, mean, std).astype(dtype)
     source = np.asarray(stacked).reshape(-1, cells)
     out = np.empty(stacked.shape, dtype)

@@ -306,7 +306,7 @@ class ReplayShard(Protocol):
     """Serves one micro-batch per training step from recent samples and a reservoir."""
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Insert iterations in the given order, and the samples of each by box index.
+        """Insert iterations in the given order. That of their boxes must not affect the result.
 
         Returns:
             The counters `now`, `reservoir` and `seen`; `evicted_unseen`, the keys of samples

@@ -26,7 +26,7 @@ class SampleStore:
 
     Args:
         shapes: Shape of each array of one sample.
-        slots: Capacity in samples.
+        slots: Expected capacity in samples. It doubles whenever it is exceeded.
         limit: Maximum bytes in memory, or None for no limit.
         folder: Location of the Zarr arrays for the remaining slots.
     """
@@ -86,6 +86,8 @@ class SampleStore:
     def _move(self, new: int, arrays: Mapping[str, Array]) -> None:
         """Move all samples to storage that has the slot `new` and the precision of `arrays`."""
         old = copy.copy(self)  # its files stay open when their folders are replaced
+        if new >= self._capacity:
+            self._capacity = 2 * new
         if new >= self._slots:
             self._slots = min(self._capacity, 2 * new)
         self._allocate(

@@ -24,14 +24,6 @@ SEEDS_IN_CI = 4
 TURNS = SEEDS // SEEDS_IN_CI
 UNSEEN_OUTPUTS = 7
 
-# The seeds with which a test is known to fail, and the reason.
-EXPECTED_FAILURES = {
-    "test_an_interrupted_run_ends_like_an_unbroken_one": (
-        (7,),
-        "The delivered statistics depend on how far replay has read ahead.",
-    ),
-}
-
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
 
 
@@ -66,13 +58,6 @@ def trial(request, tmp_path_factory):
     outputs = write(unseen, features, seed=99, outputs=UNSEEN_OUTPUTS, speed=SPEED)
     run = billow.run(config, out=folder / "run", inline=True)
     return Trial(features, config, run, unseen, outputs)
-
-
-@pytest.fixture(autouse=True)
-def _expected_failures(request, trial):
-    failing, reason = EXPECTED_FAILURES.get(request.node.originalname, ((), ""))
-    if trial.features.seed in failing:
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
 
 
 def load(path):

@@ -10,7 +10,7 @@ from learners.surrogate import export
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 
-def test_it_exports_and_resumes_with_the_newest_weights(tmp_path):
+def test_it_exports_and_resumes_with_the_newest_weights(tmp_path, begin_under_rules):
     with tarfile.open(Path(__file__).with_name("checkpoint-format-7") / "stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     run = tmp_path / "run"
@@ -21,6 +21,7 @@ def test_it_exports_and_resumes_with_the_newest_weights(tmp_path):
     assert about["period"][0] == 1
     source = f"source.contact={tmp_path / 'wave.bp5'}"
     summary = billow.resume(run, source, inline=True).summary
+    begin_under_rules(1)
     whole = billow.run(run / "config.yaml", out=tmp_path / "whole", inline=True).summary
     assert (summary["status"], summary["ledger"]) == ("ended", whole["ledger"])
     assert summary["baselines"]["value"] == pytest.approx(whole["baselines"]["value"], rel=1e-4)

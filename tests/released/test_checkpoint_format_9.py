@@ -19,10 +19,11 @@ def stored(tmp_path, monkeypatch):
 
 
 @pytest.mark.always
-def test_the_run_ends_like_an_uninterrupted_one(tmp_path):
+def test_the_run_ends_like_an_uninterrupted_one(tmp_path, begin_under_rules):
     assert read_metadata(list_checkpoints(Path("run"))[0])["format"] == 9
     settings = f"source.contact={tmp_path}/climate.nc", "limits.max_steps=null"
     summary = billow.resume("run", *settings, inline=True).summary
+    begin_under_rules(2)
     whole = billow.run("run/config.yaml", *settings, out="whole", inline=True).summary
     assert (summary["warnings"], summary["ledger"]) == (whole["warnings"], whole["ledger"])
     assert summary["loss_last"] == pytest.approx(whole["loss_last"], rel=1e-4)

@@ -259,6 +259,13 @@ class MergesStacked(Normaliser, Protocol):
         """Merge the moments of many samples, stacked on a first axis. None means one by one."""
 
 
+class KeepsSteady(Normaliser, Protocol):
+    def steady(
+        self, earlier: Mapping[str, Array], running: Mapping[str, Array]
+    ) -> Mapping[str, Array]:
+        """Return the moments for a batch, from the last batch's and those of all samples."""
+
+
 class MeasuresScores(Normaliser, Protocol):
     def for_scores(self) -> HasScale:
         """Return a normaliser that measures one array of validation samples in the same way."""

@@ -45,6 +45,7 @@ from workflow.plugins import (
 log = logging.getLogger(__name__)
 
 MAX_REDUCERS = 256  # the size of an all-reduce schedule is quadratic in this
+LEAST_RECENT = 10  # samples in a recent buffer of the default size
 
 
 class TransformsConfig(ConfigSection):
@@ -185,7 +186,11 @@ class ReplayConfig(ConfigSection):
         description="Number of micro-batches, each with its own replay shard. By default one per "
         "learner.",
     )
-    recent: Count = Field(10, description="Number of most recent samples that each shard holds.")
+    recent: Count | None = Field(
+        None,
+        description="Number of most recent samples that each shard holds. By default its part of "
+        "an output, up to 1 GiB, but at least 10 and their share of a micro-batch.",
+    )
     reservoir: CountOrZero = Field(
         200, description="Number of older samples that each shard holds; 0 disables replay."
     )
@@ -199,8 +204,8 @@ class ReplayConfig(ConfigSection):
     )
     replay_fraction: Annotated[float, Field(ge=0, le=1)] = Field(
         0.5,
-        description="Fraction of a micro-batch drawn from the reservoir; the rest are recent "
-        "samples.",
+        description="Average fraction of a micro-batch drawn from the reservoir; the rest are "
+        "recent samples. After the stream's end, all stored samples are drawn evenly.",
     )
     keep: str | PlugIn = Field(
         "Uniform",
@@ -232,6 +237,11 @@ class ReplayConfig(ConfigSection):
     prefetch: SmallCount = Field(
         2, description="Number of training steps whose batches are prepared in advance."
     )
+
+    @property
+    def least_recent(self) -> int:
+        """The size of the recent buffer before it adapts to outputs and batches."""
+        return self.recent or LEAST_RECENT
 
 
 class StagesConfig(ConfigSection):

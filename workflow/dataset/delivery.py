@@ -74,8 +74,7 @@ class BatchDelivery(StepCounters):
             return
         if self.first_step_at is not None:
             self.waited_s += self._exchange.waited_s()
-        moments = prepared.manifests[0].moments
-        self._exchange.put([(batch, moments) for batch in batches])
+        self._exchange.put([(batch, prepared.moments) for batch in batches])
         self.feed.enter_trained(prepared, prepared.manifests)
         self._driver.journal.write("dataset/step", step=step)
         if step == UNREPORTED_STEPS and self.feed.wants_losses and not self._exchange.has_reports:

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import supports
 from workflow.dataset.delivery import BatchDelivery, pass_on_losses
 from workflow.dataset.exchange import BatchExchange
 from workflow.dataset.state import (
@@ -30,6 +31,7 @@ from workflow.driver.source import sources
 from workflow.protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER
+from workflow.training.replay.shard_server import DrawsEvenly
 from workflow.types import Array, Batch, Sample
 from workflow.utils.backoff import Backoff
 
@@ -38,7 +40,7 @@ IDLE_TURNS = 8  # passes of the loop without progress before it starts to sleep
 
 
 class WholeSampleShard:
-    """Wraps a replay shard to store every array, and to report each batch's statistics."""
+    """Wraps a replay shard to store every array."""
 
     def __init__(self, make: Callable[..., Any], **arguments: Any) -> None:
         self._make = partial(make, **arguments)
@@ -57,7 +59,11 @@ class WholeSampleShard:
         if self._shard is None:
             return {"rows": ()}, None
         manifest, batch = self._shard.batch(step, moments, *losses)
-        return {**manifest, "moments": moments}, batch
+        return manifest, batch
+
+    def set_ended(self, has_ended: bool) -> None:
+        if supports(self._shard, DrawsEvenly):
+            self._shard.set_ended(has_ended)
 
     def discard_lost(self) -> Mapping[str, Any]:
         return self.insert([]) if self._shard is None else dict(self._shard.discard_lost())

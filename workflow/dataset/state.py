@@ -175,11 +175,8 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
 
 
 def _own_arrays(snapshot: DatasetSnapshot) -> dict[str, Array]:
-    """Return the unread batches, and move the statistics out of the manifests, which are JSON."""
+    """Return the unread batches and their statistics."""
     groups: dict[str, Mapping[str, Array]] = {}
-    for prepared in snapshot.plain["feed"]["prepared"]:
-        for part, manifest in prepared["manifests"].items():
-            groups[f"moments/{prepared['step']}/{part}"] = manifest.pop("moments", {})
     for step, batches in snapshot.unread.items():
         for rank, (batch, moments) in enumerate(batches):
             groups[f"unread/{step}/{rank}"] = batch_to_arrays(batch)
@@ -207,12 +204,10 @@ def read_state(plan: Plan, state: Mapping[str, Any]) -> resume.LoadedCheckpoint:
         )
     # Files are sorted by name, but a batch lists its arrays in the order of the transforms.
     arrays = {name: saved.rest.arrays[name] for name in saved.rest.plain["order"]}
-    saved = replace(saved, rest=replace(saved.rest, arrays=arrays))
-    for prepared in saved.rest.plain["feed"]["prepared"]:
-        for part, manifest in prepared["manifests"].items():
-            name = f"moments/{prepared['step']}/{part}"
-            manifest["moments"] = resume.arrays_with_prefix(saved, name)
-    return saved
+    for prepared in saved.rest.plain["feed"]["prepared"]:  # where they were before format 11
+        moments = resume.arrays_with_prefix(saved, f"moments/{prepared['step']}/0")
+        arrays |= with_prefixes({f"statistics/{prepared['step']}": moments})
+    return replace(saved, rest=replace(saved.rest, arrays=arrays))
 
 
 def unread_steps(saved: resume.LoadedCheckpoint, *, first: int, ranks: int) -> list[list[Any]]:

@@ -95,7 +95,7 @@ class BaseRun(ABC):
         self.config = plan.config
         self.began = time.time()
         replay = self.config.replay
-        self.ledger = Ledger(in_use=self.config.parts * (replay.recent + replay.reservoir))
+        self.ledger = Ledger(in_use=self.config.parts * plan.shard_capacity)
         self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
         self.validator = Validator(
             self.config.validation,
@@ -299,13 +299,14 @@ class BaseRun(ABC):
             driver,
             pacing=make_pacing(config),
             normaliser=plan.normaliser,
+            steady=plan.rules > 2,
             start=actors.shard,
             prepare=config.replay.prefetch,
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
             on_insert=self.validator.trained.add,
             on_output=self.validator.spans.add,
-            capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
+            capacity=plan.shard_capacity if snapshots else 0,
             checkpointed=partial(
                 resume.newest_replay_state,
                 executor,
@@ -314,7 +315,7 @@ class BaseRun(ABC):
             ),
             groups=groups,
         )
-        self.feed.moments = plan.moments
+        self.feed.statistics.start_from(plan.moments)
         self._fix_validation_samples()
         self._build_training(driver, actors)
         self._build_ingest(driver, actors)
@@ -500,7 +501,7 @@ class BaseRun(ABC):
             return True
         after_end = self.config.limits.steps_after_end
         if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
-            self.feed.pacing.after_end = after_end
+            self.feed.pacing.end(after_end)
             return False
         self._set_outcome("ended", "")
         return True

@@ -147,7 +147,7 @@ class ActorFactory:
         arguments = {
             "part": part,
             "seed": self._config.seed,
-            "now": replay.recent,
+            "now": replay.least_recent,
             "reservoir": replay.reservoir,
             "rows": replay.batch_size,
             "replayed": replay.replay_fraction,
@@ -167,7 +167,8 @@ class ActorFactory:
             arguments["ragged"] = True
         if self._plan.sampler is not None:
             arguments["sampler"] = self._plan.sampler
-        return arguments
+        rules = {"grows": replay.recent is None, "fair": self._plan.rules > 2}
+        return arguments | {name: rules[name] for name in rules if _shard_takes(replay.use, name)}
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
@@ -237,3 +238,12 @@ class ActorFactory:
         }
         start = plugins.load(f"{WORKER}:start_worker", "learners.use")
         return self._executor.start(name, kind, start, options)
+
+
+def _shard_takes(use: str, argument: str) -> bool:
+    """Return whether a shard's class has an argument, or passes it on to Billow's."""
+    make = plugins.load(use, "replay.use")
+    parameters = plugins.parameters_of(make) or {}
+    is_derived = isinstance(make, type) and issubclass(make, plugins.load(SHARD, "replay.use"))
+    has_keywords = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    return argument in parameters or (is_derived and has_keywords)

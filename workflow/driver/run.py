@@ -289,7 +289,8 @@ class Run(BaseRun):
         self._on_turn()
 
     def _validate(self, step: int) -> None:
-        self.validator.start_if_due(self.executor, self.learners, step, self.feed.moments)
+        moments = self.feed.moments_after(step)
+        self.validator.start_if_due(self.executor, self.learners, step, moments)
 
     def _waiting_for(self) -> str:
         """Describe the resources or the data whose lack holds up training, or return ""."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from workflow.state.ledger import Ledger
 from workflow.training.replay.shard_work import PreparedStep, SampleUse
+from workflow.types import Array
 
 MIN_STEP_BYTES = 2**14  # charged for a step's references and manifests
 
@@ -18,6 +20,7 @@ class StepRecord:
     step: int
     skipped: bool
     use: SampleUse = field(default_factory=SampleUse)
+    moments_before: Mapping[str, Array] = field(default_factory=dict)
 
 
 class StepHistory:
@@ -54,7 +57,10 @@ class StepHistory:
     def undo(self, *, since: int) -> tuple[list[PreparedStep], int]:
         """Remove steps from the ledger. Return them, and how many of them were skipped."""
         self.forget(before=since)
-        steps = [self._batches.get(r.step) or PreparedStep(step=r.step) for r in self._records]
+        steps = [
+            self._batches.get(r.step) or PreparedStep(step=r.step, moments_before=r.moments_before)
+            for r in self._records
+        ]
         skipped = sum(record.skipped for record in self._records)
         for record in self._records:
             use = record.use

@@ -48,7 +48,11 @@ class StepRecorder(StepCounters):
             if event == "learner/lr":
                 self.on_rate(prepared.step, fields["value"])
         self._journal.write("reduce/update", **update)
-        record = StepRecord(step=prepared.step, skipped=bool(update["reason"]))
+        record = StepRecord(
+            step=prepared.step,
+            skipped=bool(update["reason"]),
+            moments_before=prepared.moments_before,
+        )
         if record.skipped:
             self._skip(prepared.step, update["reason"], non_finite=result.non_finite)
         else:

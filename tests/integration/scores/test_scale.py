@@ -197,7 +197,7 @@ class Predicting(OwnLoss):
 
 
 def plug_in_run(model):
-    outputs = list(pairs(0, 16)) + list(pairs(1, 24, "grows"))
+    outputs = list(pairs(0, 16)) + list(pairs(1, 30, "grows"))
     settings = pair_config(outputs)
     settings["learners"]["model"] = {"use": model}
     return run(settings, *EVERY, BEST, f"validation.data={write('fixed.bp5', pairs(2, 5))}")

@@ -60,3 +60,15 @@ def test_the_novelty_comes_from_stored_moments_only_with_a_scale_by_channel(kind
     found = Predictor._rms_from_moments(predictor, "x", stored.in_memory(raw[0], measured=True))
     rms = np.sqrt(np.mean(expected(kind, raw[:1]) ** 2))
     assert found == (pytest.approx(rms, rel=1e-4) if kind == "by channel" else None)
+
+
+@pytest.mark.parametrize("kind", SCALES)
+def test_a_large_grid_is_normalised_and_restored_with_it(monkeypatch, kind):
+    monkeypatch.setattr("transforms.channel_normaliser.BLOCK", 3)
+    raw, moments = fields(np.float32)
+    normaliser = OwnScale(kind=kind)
+    normal = normaliser.normalise("x", raw, moments)
+    np.testing.assert_allclose(normal, expected(kind, raw), atol=1e-4)
+    mean, std = SCALES[kind](normal)
+    restored = normaliser.denormalise("x", normal, moments)
+    np.testing.assert_allclose(restored, normal * std + mean, atol=1e-4)

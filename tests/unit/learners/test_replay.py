@@ -118,13 +118,14 @@ def test_half_of_a_batch_is_new_and_half_is_replayed():
         (4, 6, 20, 8, 8),  # no reservoir yet: all rows from the now-buffer, each twice
         (7, 6, 20, 8, 7),  # one sample in the reservoir: it is drawn, the now-buffer fills up
         (9, 6, 20, 8, 5),  # three in the reservoir
-        (40, 2, 20, 8, 2),  # a small now-buffer: the reservoir fills up
+        (40, 2, 20, 8, 4),  # a small now-buffer keeps its share, with each sample twice
         (5, 2, 3, 8, 5),  # fewer samples than rows: the whole reservoir, and the now-buffer again
-        (30, 6, 20, 7, 4),  # an odd row is new
         (30, 6, 0, 8, 8),  # no replay at all
     ],
 )
-def test_what_one_buffer_lacks_comes_from_the_other(count, now, reservoir, rows, from_now):
+def test_the_recent_buffer_supplies_what_the_reservoir_does_not(
+    count, now, reservoir, rows, from_now
+):
     made = filled(count, now=now, reservoir=reservoir, rows=rows)
     held = made.contents()
     for step in range(10):
@@ -135,8 +136,79 @@ def test_what_one_buffer_lacks_comes_from_the_other(count, now, reservoir, rows,
         assert set(batch.sample_keys[from_now:]) <= set(held["reservoir"])
         times = np.unique(iterations(batch)[:from_now], return_counts=True)[1]
         assert times.max() - times.min() <= 1
-        if len(held["now"]) + len(held["reservoir"]) >= rows:
+        if len(held["now"]) >= from_now:
             assert len(set(batch.sample_keys)) == rows
+
+
+@pytest.mark.parametrize("rows", [1, 2, 3, 7, 8, 64])
+@pytest.mark.parametrize("fraction", [0, 0.3, 0.5, 0.9, 1])
+def test_the_replayed_share_holds_on_average_at_every_batch_size(rows, fraction):
+    made = filled(200, now=10, reservoir=100, rows=rows, replayed=fraction, grows=True)
+    batches = [made.batch(step, {})[1] for step in range(200)]
+    replayed = np.array([rows - batch.from_now for batch in batches])
+    assert abs(replayed - rows * fraction).max() < 1
+    assert replayed.mean() == pytest.approx(rows * fraction, abs=0.12)  # 3.4 standard errors
+    assert all(len(set(batch.sample_keys)) == rows for batch in batches)
+
+
+def stream(made, outputs, boxes):
+    """Insert outputs of several boxes, and yield one batch after each."""
+    for number in range(outputs):
+        made.insert([sample(number, box=box) for box in range(boxes)])
+        yield made.batch(number, {})[1]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("grows", [False, True])
+@pytest.mark.parametrize(("boxes", "rows"), [(3, 1), (7, 8), (16, 3)])
+def test_every_box_is_equally_likely_to_be_drawn(boxes, rows, grows):
+    drawn = np.zeros(boxes)
+    for seed in range(150):
+        made = shard(seed=seed, part=seed % 3, now=5, reservoir=6, rows=rows, grows=grows)
+        *_, batch = stream(made, 3, boxes)
+        np.add.at(drawn, [key.box for key in batch.sample_keys], 1)
+    assert chi_square(drawn, drawn.mean()) < limit(boxes - 1)
+
+
+@pytest.mark.parametrize("memory_bytes", [None, 240])
+def test_a_recent_buffer_that_grows_holds_the_newest_output(tmp_path, memory_bytes):
+    made = shard(now=3, grows=True, memory_bytes=memory_bytes, folder=tmp_path / "first")
+    for number, boxes in enumerate([1, 5, 20, 4]):
+        made.insert([sample(number, box=box, value=box) for box in range(boxes)])
+        assert sorted(made.contents()["now"]) == [Key("s", number, box) for box in range(boxes)]
+        restored = shard(now=3, grows=True)
+        restored.load_state(made.state())
+        batch = made.batch(0, {})[1]
+        assert batch.digest == restored.batch(0, {})[1].digest
+        assert batch.arrays["particles"][:, 0, 0].tolist() == [key.box for key in batch.sample_keys]
+
+
+def test_it_grows_only_up_to_its_limit_in_bytes(monkeypatch):
+    monkeypatch.setattr("learners.replay.RECENT_BYTES", 12 * sample(0).arrays["particles"].nbytes)
+    made = shard(now=3, grows=True)
+    assert made.insert([sample(0, box=box) for box in range(50)])["now"] == 12
+
+
+@pytest.mark.parametrize(("fraction", "rows"), [(0, 1), (0.5, 8), (1, 8), (1, 70)])
+def test_after_the_end_every_sample_is_equally_likely_to_be_drawn(fraction, rows):
+    made = filled(30, now=10, reservoir=20, rows=rows, replayed=fraction)
+    made.set_ended(True)
+    drawn = np.zeros(30)
+    for step in range(600):
+        batch = made.batch(step, {})[1]
+        np.add.at(drawn, iterations(batch), 1)
+        is_recent = [iteration >= 20 for iteration in iterations(batch)]
+        assert is_recent == [place < batch.from_now for place in range(rows)]
+    assert chi_square(drawn, 600 * rows / 30) < limit(29)
+
+
+@pytest.mark.parametrize(("now", "rows", "from_now"), [(6, 7, 4), (2, 8, 2)])
+def test_a_run_of_an_earlier_release_keeps_its_draws(now, rows, from_now):
+    made = shard(now=now, reservoir=20, rows=rows, fair=False)
+    made.set_ended(True)
+    batches = [*stream(made, 10, 12)]
+    assert [key.box for key in made.contents()["now"]] == [*range(12 - now, 12)]
+    assert {batch.from_now for batch in batches} == {from_now}
 
 
 def test_a_batch_is_a_pure_function_of_seed_step_and_contents():

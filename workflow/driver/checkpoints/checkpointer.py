@@ -29,7 +29,6 @@ from typing import Any
 from safetensors import SafetensorError
 
 from workflow.arrays.digests import digest_of_weights
-from workflow.config.loader import Config
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.checkpoints.data_path import DataPath
@@ -340,7 +339,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
-            server_bytes=_copied_bytes_per_server(self._data, self._config),
+            server_bytes=_copied_bytes_per_server(self._data, self._plan),
             facts=describe_data(self._data.ingest),
         )
         others = [name for name in self._learners.in_step() if name != source.name]
@@ -523,12 +522,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
 
 
-def _copied_bytes_per_server(data: DataPath, config: Config) -> int:
+def _copied_bytes_per_server(data: DataPath, plan: Plan) -> int:
     """Estimate the size of a replay server's samples, or return 0 if it has references."""
     if data.feed.by_reference:
         return 0
     inserted = max(1, data.feed.pacing.samples)
-    held = min(inserted, config.parts * (config.replay.recent + config.replay.reservoir))
+    held = min(inserted, plan.config.parts * plan.shard_capacity)
     return data.driver.ledger.bytes.kept * held // inserted // len(data.feed.servers)
 
 

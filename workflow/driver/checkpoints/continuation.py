@@ -63,7 +63,8 @@ def ended_summary(plan: Plan, saved: resume.LoadedCheckpoint) -> dict[str, Any] 
         return None
     if resume.has_unfit_samples(plan, saved):
         return None
-    before, now = load_config(saved.home / "config.yaml"), plan.config
+    before = load_config(saved.home / "config.yaml")
+    now = resume.as_begun(plan, saved.facts).config
     if now.limits.steps_after_end > before.limits.steps_after_end:
         return None
     sections = {"source", "replay", "validation", "callbacks"}

@@ -32,7 +32,7 @@ from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
-from workflow.driver.planning.plan import Plan, with_first_rules
+from workflow.driver.planning.plan import Plan, with_rules
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
@@ -66,6 +66,7 @@ from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
 from workflow.training.protocols import ModelTrainer
+from workflow.training.replay.statistics import RUNNING, TRAINED
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 from workflow.utils.prefixes import under, with_prefixes
@@ -310,8 +311,7 @@ def describe_plugin(plugin: Any) -> Any:
 
 def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
     """Return the plan that continues a checkpoint: with its contract, and under its rules."""
-    if RULES not in facts["kept"]:
-        plan = with_first_rules(plan)
+    plan = with_rules(plan, facts["kept"].get(RULES, 1))
     plan = plan.with_auto_steps(facts.get("auto_steps"))
     return dataclasses.replace(plan, contract=stored_contract(facts))
 
@@ -442,9 +442,7 @@ def restore_learners(
     if saved.complete:
         training.reducers.load_state(partial(arrays_with_prefix, saved))
     elif is_external_live_stream(plan) or saved.unfit_samples:
-        data.feed.moments = saved.moments
-    elif saved.base is not None:  # the data since then is read and measured again
-        data.feed.moments = read_checkpoint(saved.base)[1]
+        data.feed.statistics.start_from(saved.moments)
     training.learners.go_on(saved.facts["step"], data.driver.executor.keep(saved.state))
 
 
@@ -482,7 +480,6 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     data.driver.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
     if is_external_live_stream(plan):
         drop_unfinished_boxes(data.driver, saved, ahead)
-    data.feed.moments = saved.moments
     if not saved.unfit_samples:
         _restore_samples(data, plan, saved)
     data.training.load_state(plain["training"])
@@ -495,6 +492,15 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     return 0
 
 
+def _statistics(saved: LoadedCheckpoint) -> dict[str, Array]:
+    """Return the state of `BatchStatistics`, which has only one set of moments before format 11."""
+    state = arrays_with_prefix(saved, "statistics")
+    if under(f"{RUNNING}/", state):
+        return state
+    moments = read_checkpoint(saved.base)[1] if saved.base else saved.moments
+    return state | with_prefixes({RUNNING: moments, TRAINED: moments})
+
+
 def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> None:
     data.validator.load_state(arrays_with_prefix(saved, "held_out"))
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
@@ -502,6 +508,7 @@ def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> Non
         saved.rest.plain["feed"],
         {name: batch_from_arrays(arrays, plan.normaliser) for name, arrays in batches.items()},
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(plan.config.parts)],
+        _statistics(saved),
     )
 
 
@@ -512,6 +519,7 @@ def _start_without_samples(data: DataPath, saved: LoadedCheckpoint, *, is_live: 
         *("the next outputs" if is_live else "the start of the source", saved.facts["step"]),
     )
     data.validator.load_without_samples(arrays_with_prefix(saved, "held_out"))
+    data.feed.statistics.load_state(_statistics(saved))
     data.feed.load_without_samples(saved.rest.plain["feed"], data.training.steps)
     data.ingest.in_flight.start_other_windows(rereads=not is_live)
 

@@ -51,7 +51,8 @@ class DataSnapshot:
     step: int
     replay: Mapping[int, Any]  # references to the replay servers' states, by their first shard
     batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
-    moments: Mapping[str, Array]
+    moments: Mapping[str, Array]  # of the last step's batches
+    statistics: Mapping[str, Array]  # all that replay has
     ledger: Mapping[str, Array]
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]  # see `data_state`
@@ -67,6 +68,7 @@ class DataSnapshot:
         groups["replay"] = {name: array for state in servers for name, array in state.items()}
         for name, batch in self.batches.items():
             groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
+        groups["statistics"] = self.statistics
         groups["held_out"] = self.held_out
         groups["windows"] = self.windows()
         groups["ledger"] = self.ledger
@@ -193,6 +195,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
                 replay=replay.servers,
                 batches=replay.batches,
                 moments=replay.moments,
+                statistics=replay.statistics,
                 ledger=LedgerTable().of(self._data.driver.ledger),
                 held_out=self._data.validator.state(),
                 windows=replay.windows,

@@ -57,11 +57,6 @@ def iteration_bytes(plan: Plan) -> int | None:
     return None
 
 
-def _shard_capacity(config: Config) -> int:
-    """Return the number of samples that one replay shard can hold."""
-    return config.replay.recent + config.replay.reservoir
-
-
 # ---------------------------------------------------------------- the data in each process
 
 
@@ -176,7 +171,7 @@ def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
     """Estimate the memory for samples from their declared shapes, at 4 bytes per value."""
     config = plan.config
     replay = config.replay
-    capacity = _shard_capacity(config)
+    capacity = plan.shard_capacity
     sample = sample_bytes(plan.chain) or measured
     if sample is None:
         what = f"{capacity} samples, whose shape the data sets"
@@ -185,7 +180,9 @@ def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
     in_memory = shard_bytes
     if replay.memory_mb is not None:
         in_memory = min(shard_bytes, int(replay.memory_mb * MIB))
-    what = f"{capacity} samples (recent {replay.recent} + reservoir {replay.reservoir})"
+    what = (
+        f"{capacity} samples (recent {capacity - replay.reservoir} + reservoir {replay.reservoir})"
+    )
     if in_memory < shard_bytes:
         what += f"; {(shard_bytes - in_memory) / MIB:.1f} MiB more on disk (memory_mb)"
     validation = config.validation.max_samples
@@ -270,7 +267,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     # Numbers of samples.
     total = boxes * iterations if iterations else math.inf
     validation = min(config.validation.max_samples, total / config.validation.every)
-    in_replay = min(config.parts * _shard_capacity(config), total - validation)
+    in_replay = min(config.parts * plan.shard_capacity, total - validation)
 
     # Overlapping time windows share their frames, unless a later transform copies them.
     windows = chains.time_windows(plan.chain)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -82,8 +83,9 @@ MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any l
 MAX_GRID_DIMENSIONS = 16
 # Under the rules of version 1, a file's trajectories are held out with a fixed stride,
 # `init_from` takes only the weights by default, and the validation loss is in the units of the
-# statistics. A resumed run keeps its rules.
-RULES_VERSION = 2
+# statistics. Before version 3, replay is not `fair` (see `learners.replay.Shard`), and the means of
+# the normalisation follow every sample. A resumed run keeps its rules.
+RULES_VERSION = 3
 
 # Modules in which plug-ins given by a bare name are looked up.
 RULES = "learners.reducers"
@@ -140,6 +142,14 @@ class Plan:
     def cut(self) -> Callable[[Sample], Sample] | None:
         """Gives a validation sample the size that `replay.augment` gives those of training."""
         return getattr(self.sampler, "cut", None)
+
+    @property
+    def shard_capacity(self) -> int:
+        """The number of samples that a replay shard is expected to hold when it is full."""
+        replay = self.config.replay
+        of_output = math.ceil((self.boxes or 1) / self.config.parts)
+        of_batch = math.ceil(replay.batch_size * (1 - replay.replay_fraction))
+        return replay.reservoir + (replay.recent or max(replay.least_recent, of_output, of_batch))
 
     @property
     def lag(self) -> int:
@@ -318,12 +328,18 @@ def _plan(config: Config) -> Plan:
     return built.with_auto_steps(auto_steps)
 
 
-def with_first_rules(built: Plan) -> Plan:
-    """Return the plan of a run that began under the rules of version 1."""
-    config = built.config
+def with_rules(built: Plan, rules: int) -> Plan:
+    """Return the plan of a run that began under this version of the rules."""
+    if rules > 2:
+        return built
+    replay = built.config.replay.model_copy(update={"recent": built.config.replay.least_recent})
+    config = built.config.model_copy(update={"replay": replay})
+    built = replace(built, rules=rules, config=config)
+    if rules > 1:
+        return built
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     own = adapt_to_pretrained(build_model(config, built.chain), normaliser, by_default=False)
-    return replace(built, rules=1, model=own.model, normaliser=own.normaliser, moments=own.moments)
+    return replace(built, model=own.model, normaliser=own.normaliser, moments=own.moments)
 
 
 def _check_average(config: Config, learner: Any) -> None:

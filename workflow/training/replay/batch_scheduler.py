@@ -20,7 +20,6 @@ from typing import Any
 
 from workflow.arrays import stored
 from workflow.errors import BillowError, PayloadLost
-from workflow.ingest.moments import merge_all
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import boxes_in, moments_by_box
 from workflow.ingest.scheduling.iteration import InFlightIteration
@@ -36,6 +35,7 @@ from workflow.training.replay.shard_server import BatchManifest
 from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.training.replay.snapshot import MAX_INSERTED, ReplaySnapshot
+from workflow.training.replay.statistics import BatchStatistics
 from workflow.types import Array, Batch, Key, Member
 from workflow.utils.prefixes import with_prefixes
 
@@ -52,6 +52,7 @@ class BatchScheduler:
         driver: The run's shared services.
         pacing: Counts the samples, and the steps that they call for.
         normaliser: Merges the statistics of the inserted samples.
+        steady: See `BatchStatistics`.
         start: Starts the server with a given name, which is that of its first shard.
         prepare: The number of steps that are always drawn ahead.
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
@@ -63,7 +64,7 @@ class BatchScheduler:
         groups: The shards of each server. By default, each has its own.
 
     Attributes:
-        moments: The normalisation statistics of all inserted samples.
+        statistics: The moments of the samples and of the batches.
         held_out: For each new validation iteration, references to lists of its samples.
         losses: Those that the shards have yet to get, by step and micro-batch.
         resting: So many shards, in turn, draw nothing for a step, because learners are missing.
@@ -77,6 +78,7 @@ class BatchScheduler:
         normaliser: Normaliser | None,
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
+        steady: bool = True,
         lag: int = 0,
         on_loss: LossListener | None = None,
         on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
@@ -89,14 +91,13 @@ class BatchScheduler:
         self._ledger = driver.ledger
         self._journal = driver.journal
         self._dispatcher = driver.dispatcher
-        self._normaliser = normaliser
         self._prepare = prepare
         self._lag = lag
         self._on_loss = on_loss
         self._on_insert = on_insert
         self._on_output = on_output
         self.pacing = pacing
-        self.moments: Mapping[str, Array] = {}
+        self.statistics = BatchStatistics(normaliser, steady=steady)
         self.held_out: list[list[Any]] = []
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self.resting = 0
@@ -119,10 +120,18 @@ class BatchScheduler:
             )
             for parts in self._groups.members
         ]
-        self._requests = ShardRequests(
-            driver, self._groups, self._servers, lambda: self.moments, self._after_snapshot
-        )
+        self._requests = ShardRequests(driver, self._groups, self._servers, self._after_snapshot)
         self._checked = self.servers  # the actors when `redraw_lost` last ran
+
+    @property
+    def moments(self) -> Mapping[str, Array]:
+        """The normalisation statistics that belong to the weights after the finished steps."""
+        return self.statistics.trained or self.statistics.running
+
+    def moments_after(self, steps: int) -> Mapping[str, Array]:
+        """Like `moments`, for weights that will have taken so many steps, which are all drawn."""
+        unfinished = steps - self.next_step
+        return self._prepared[unfinished - 1].moments if unfinished > 0 else self.moments
 
     @property
     def servers(self) -> list[ActorHandle]:
@@ -227,6 +236,8 @@ class BatchScheduler:
         losses = []
         for prepared in due:
             prepared.requested = True
+            prepared.moments = self.statistics.for_batches()
+            prepared.after_end = self.pacing.has_ended
             known = prepared.step - self._lag
             losses.append(self.losses.pop(known, {}))
             for part in prepared.resting & losses[-1].keys():  # it gets them with its next draw
@@ -234,7 +245,7 @@ class BatchScheduler:
                 later[part] = losses[-1].pop(part) + later.get(part, [])
         in_order = due[0].step >= self._repeats_until
         period = self._period() if in_order else None
-        self._requests.unsent.append(Draw(due, self.moments, losses, period))
+        self._requests.unsent.append(Draw(due, losses, period))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due."""
@@ -278,8 +289,7 @@ class BatchScheduler:
     def _enter(self, iteration: InFlightIteration) -> list[int]:
         """Update the moments and the pacing for training samples, and return the shard of each."""
         tables = iteration.tables
-        if self._normaliser is not None:
-            self.moments = merge_all(self._normaliser, self.moments, moments_by_box(tables))
+        self.statistics.add(moments_by_box(tables))
         fingerprints = [*chain.from_iterable(table.fingerprints for table in tables)]
         self._after_snapshot(partial(self._on_insert, fingerprints))
         shards = [iteration.shards[box] for box in boxes_in(tables)]
@@ -302,7 +312,10 @@ class BatchScheduler:
             return None
         self._unused += self._unentered
         self._unentered = True
-        return self._prepared.popleft()
+        prepared = self._prepared.popleft()
+        prepared.moments_before = self.statistics.trained
+        self.statistics.trained = prepared.moments
+        return prepared
 
     @property
     def next_step(self) -> int:
@@ -392,6 +405,7 @@ class BatchScheduler:
         """Queue finished steps again. Those without micro-batches get new ones from replay."""
         if steps:
             self._prepared.extendleft(reversed(steps))
+            self.statistics.trained = steps[0].moments_before
             self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
             self._unused += 1
             self._horizon = 0
@@ -476,11 +490,14 @@ class BatchScheduler:
             actor_index(server.name): self._executor.call(server, "state").reference
             for server in self.servers
         }
+        coming = [prepared for prepared in self._prepared if prepared.step >= step]
+        trained = self.moments_after(step) if step else {}
         self._snapshot = ReplaySnapshot(
             step=step,
             servers=states,
             batches=self.batches(step),
-            moments=self.moments,
+            moments=self.moments_after(step),
+            statistics=self.statistics.state(trained, coming),
             scheduler=self.state(step),
             windows=windows,
             restorations=self._restorations(),
@@ -533,19 +550,22 @@ class BatchScheduler:
         state: Mapping[str, Any],
         batches: Mapping[str, Batch | BatchRecipe],
         shards: Sequence[Any],
+        statistics: Mapping[str, Array],
     ) -> None:
-        """Restore an unused scheduler; `shards` holds the state of each replay shard."""
+        """Restore an unused scheduler, with the states of each shard and of the statistics."""
         self.pacing.load_state(state["pacing"])
         self._batches_made = self._batches_before = state["made"]
         self._repeats_until = state.get("repeats_until", 0)
         self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
         for saved in state["prepared"]:
             prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
+            prepared.after_end = self.pacing.has_ended
             for part, manifest in saved["manifests"].items():
                 prepared.manifests[int(part)] = BatchManifest.from_mapping(manifest)
                 if batch := batches.get(f"{saved['step']}/{part}"):
                     prepared.batches[int(part)] = self._executor.keep(batch)
             self._prepared.append(prepared)
+        self.statistics.load_state(statistics, self._prepared)
         for server, parts in zip(self._servers, self._groups.members, strict=True):
             contents = with_prefixes({part: shards[part] for part in parts})
             server.load_state(contents)

@@ -39,6 +39,7 @@ class Pacing:
     samples: int = 0
     extra: int = 0  # additional steps granted while the stream was lost, or taken on data now lost
     after_end: int = 0  # additional steps granted after the stream ended
+    has_ended: bool = False  # those were granted, and no sample has arrived since
     _rested: int = 0  # micro-batches that were not drawn, and are not yet part of `extra`
     _more: int = 0  # steps taken while no sample was waiting
     _spare: float = 0.0  # such steps that may still be taken
@@ -56,6 +57,7 @@ class Pacing:
         for shard in shards:
             self.per_shard[shard] += 1
         self.samples += len(shards)
+        self.has_ended = False
         if self._start is None and min(self.per_shard) >= self.first_samples:
             self._start = self.samples - 1
         if self.warm:
@@ -77,6 +79,11 @@ class Pacing:
         self._more += 1
         return True
 
+    def end(self, steps: int) -> None:
+        """Grant so many steps in total after the end of the stream."""
+        self.after_end = steps
+        self.has_ended = True
+
     def make_up_for(self, batches: int) -> None:
         """Grant further steps for micro-batches that a step lacks, so that no sample loses any."""
         steps, self._rested = divmod(self._rested + batches, self.parts)
@@ -84,7 +91,7 @@ class Pacing:
 
     def state(self) -> dict[str, Any]:
         """Return the counters for a checkpoint."""
-        names = ("per_shard", "samples", "extra", "after_end", "batches_per_sample")
+        names = ("per_shard", "samples", "extra", "after_end", "has_ended", "batches_per_sample")
         own = {"start": self._start, "more": self._more, "spare": self._spare}
         return {**own, **{name: getattr(self, name) for name in names}}
 
@@ -95,6 +102,7 @@ class Pacing:
         self.extra = state["extra"]
         self._start = state["start"]
         self.after_end = state.get("after_end", 0)  # not in older checkpoints
+        self.has_ended = state.get("has_ended", False)  # the same
         self._more = state["more"]
         self._spare = state["spare"]
         if self._start is not None and state["batches_per_sample"] != self.batches_per_sample:
@@ -108,6 +116,7 @@ class Pacing:
         """Keep only the count of samples. No step is due until the shards have been filled anew."""
         self.per_shard = [0] * self.parts
         self.extra = self.after_end = self._more = 0
+        self.has_ended = False
         self._spare = 0.0
         self._start = None
 
@@ -142,7 +151,7 @@ def make_pacing(config: Config) -> Pacing:
     return Pacing(
         parts=config.parts,
         batches_per_sample=least,
-        first_samples=min(max(1, replay.batch_size // 2), replay.recent),
+        first_samples=min(max(1, replay.batch_size // 2), replay.least_recent),
         most=most,
         budget=budget,
     )

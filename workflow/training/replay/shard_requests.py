@@ -26,7 +26,6 @@ from workflow.training.replay.shard_work import (
     ServedBatches,
     ShardWork,
 )
-from workflow.types import Array
 
 EVICTED = "evicted from the replay buffer before it was drawn"
 
@@ -38,7 +37,6 @@ class ShardRequests:
         driver: The run's shared services.
         groups: The shards of each server.
         servers: By group.
-        moments: Returns the current statistics, for draws that are repeated.
         after_snapshot: Calls a function now, or once the pending checkpoint has been taken.
 
     Attributes:
@@ -53,13 +51,11 @@ class ShardRequests:
         driver: DriverContext,
         groups: ShardGroups,
         servers: Sequence[ShardSupervisor],
-        moments: Callable[[], Mapping[str, Array]],
         after_snapshot: Callable[[Callable[[], object]], None],
     ) -> None:
         self._driver = driver
         self._groups = groups
         self._servers = servers
-        self._moments = moments
         self._after_snapshot = after_snapshot
         self.unsent: list[ShardWork] = []
         self.latest: StepDraw | None = None
@@ -77,7 +73,7 @@ class ShardRequests:
         """Replace micro-batches of one server that were lost."""
         self.flush()
         group = self._groups.group_of[parts[0]]
-        self._send([Draw.again([prepared], self._moments())], {group: parts})
+        self._send([Draw.again([prepared])], {group: parts})
 
     def discard_lost(self, why: str = LOST) -> None:
         """Have every shard remove the samples whose frames are gone."""
@@ -175,7 +171,7 @@ class ShardRequests:
                 if isinstance(item, Insertion):
                     again += [item] if item.packs[group] else []
                 elif part not in item.steps[0].manifests:  # or a replacement was only repeating it
-                    again.append(Draw.again(item.steps, self._moments()))
+                    again.append(Draw.again(item.steps))
             if again:
                 self._send(again, {group: [part]})
 

@@ -10,8 +10,9 @@ import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Protocol
 
+from workflow.abilities.transform_abilities import supports
 from workflow.arrays.stored import Source
 from workflow.errors import PayloadLost
 from workflow.ingest.detached import attached
@@ -22,6 +23,13 @@ from workflow.training.replay.batches import Batches
 from workflow.types import Array, Key, Sample
 from workflow.utils.prefixes import with_prefixes
 from workflow.utils.processes import run_in_background
+
+
+class DrawsEvenly(Protocol):
+    """A shard that stops preferring recent samples when the stream has ended."""
+
+    def set_ended(self, has_ended: bool) -> None:
+        """Say whether the following batches are for steps after the end of the stream."""
 
 
 @dataclass
@@ -45,12 +53,14 @@ class DrawOrder:
         resting: See `PreparedStep`; by step.
         period: Within one, the server names each sample only when it is first drawn. With None, it
             names none.
+        after_end: Whether the stream has ended.
     """
 
     steps: range
     moments: Mapping[str, Array]
     resting: Mapping[int, Set[int]] = field(default_factory=dict)
     period: int | None = None
+    after_end: bool = False
 
 
 @dataclass(kw_only=True)
@@ -81,7 +91,6 @@ class BatchManifest:
         size_bytes: The size of its arrays.
         by_reference: Whether it is a recipe, which its learner completes.
         digest: Of its contents, if learners vote.
-        moments: The statistics that it was normalised with, if a dataset passes them on.
     """
 
     samples: Sequence[Key]
@@ -89,7 +98,6 @@ class BatchManifest:
     size_bytes: int
     by_reference: bool
     digest: str
-    moments: Mapping[str, Array] | None
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> BatchManifest:
@@ -100,7 +108,6 @@ class BatchManifest:
             size_bytes=int(values.get("bytes", 0)),
             by_reference=bool(values.get("by_reference")),
             digest=values.get("digest", ""),
-            moments=values.get("moments"),
         )
 
     def to_mapping(self) -> dict[str, Any]:
@@ -114,8 +121,6 @@ class BatchManifest:
             values["by_reference"] = True
         if self.digest:
             values["digest"] = self.digest
-        if self.moments is not None:
-            values["moments"] = self.moments
         return values
 
 
@@ -327,6 +332,8 @@ class ShardServer:
         lost = {}
         for part in request.parts:
             losses = request.losses.get(part, {})
+            if supports(shard := self.shards[part], DrawsEvenly):
+                shard.set_ended(order.after_end)
             try:
                 drawn = {step: self._batch(part, step, order, losses) for step in order.steps}
             except PayloadLost as e:

@@ -110,6 +110,9 @@ class PreparedStep:
     requested: bool = False  # the shards were asked for its micro-batches
     resting: frozenset[int] = frozenset()  # the shards that draw nothing for it
     draws: list[StepDraw] = field(default_factory=list)  # what the servers have reported
+    moments: Mapping[str, Array] = field(default_factory=dict)  # that normalise its micro-batches
+    moments_before: Mapping[str, Array] = field(default_factory=dict)  # set once it is finished
+    after_end: bool = False  # it is drawn after the end of the stream
 
 
 @dataclass
@@ -142,23 +145,23 @@ class Insertion:
 
 @dataclass(frozen=True)
 class Draw:
-    """The micro-batches of consecutive steps."""
+    """The micro-batches of consecutive steps, between which no sample is inserted."""
 
     steps: Sequence[PreparedStep]
-    moments: Mapping[str, Array]
     losses: Sequence[Mapping[int, Sequence[BatchLoss]]]  # by step and shard
     period: int | None = None  # see `DrawOrder`
 
     def order(self) -> DrawOrder:
         """Return its entry for `ShardServer.serve`."""
-        first = self.steps[0].step
+        first = self.steps[0]
         resting = {prepared.step: prepared.resting for prepared in self.steps if prepared.resting}
-        return DrawOrder(range(first, first + len(self.steps)), self.moments, resting, self.period)
+        steps = range(first.step, first.step + len(self.steps))
+        return DrawOrder(steps, first.moments, resting, self.period, first.after_end)
 
     @classmethod
-    def again(cls, steps: Sequence[PreparedStep], moments: Mapping[str, Array]) -> Draw:
+    def again(cls, steps: Sequence[PreparedStep]) -> Draw:
         """Return a draw whose losses the shards have had already."""
-        return cls(steps, moments, [{}] * len(steps))
+        return cls(steps, [{}] * len(steps))
 
 
 ShardWork = Insertion | Draw

@@ -25,7 +25,8 @@ class ReplaySnapshot:
         step: The first step whose micro-batches it has.
         servers: References to the replay servers' states, by their first shard.
         batches: References to the micro-batches, by "step/index".
-        moments: The normalisation statistics.
+        moments: The normalisation statistics of the step before.
+        statistics: The result of `BatchStatistics.state`.
         scheduler: The result of `BatchScheduler.state`.
         windows: Returns the time windows' state.
         restorations: How often the servers had been restored.
@@ -37,6 +38,7 @@ class ReplaySnapshot:
     servers: Mapping[int, Any]
     batches: Mapping[str, Any]
     moments: Mapping[str, Array]
+    statistics: Mapping[str, Array]
     scheduler: Mapping[str, Any]
     windows: Callable[[], Mapping[str, Array]]
     restorations: int

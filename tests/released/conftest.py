@@ -1,0 +1,15 @@
+"""New runs under the rules of earlier releases, to compare resumed runs with."""
+
+import pytest
+
+from workflow.driver.planning.plan import plan, with_rules
+
+
+@pytest.fixture
+def begin_under_rules(monkeypatch):
+    """Return a function that sets the version of the rules for the runs that follow."""
+
+    def begin(rules):
+        monkeypatch.setattr("workflow.driver.launch.plan", lambda c: with_rules(plan(c), rules))
+
+    return begin
