@@ -8,6 +8,7 @@ training and test seeds.
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import tempfile
 import time
@@ -22,12 +23,13 @@ import torch
 import billow
 from benchmarks.common.rows import row, show
 from benchmarks.learning import ks_case
-from learners.surrogate import export
+from benchmarks.learning.untuned import first_step_within
 from workflow.types import Array
 from workflow.utils.processes import PYTHON, python_environment
 
 RATES = {1: 0.02, 4: 0.02}  # by unrolled steps
 SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 6), range(1000, 1032), 50, (10, 30)
+CHECKED_EVERY = 100  # steps between the untuned models that are compared with the script's
 
 Step = Callable[[Array], Array]
 
@@ -42,14 +44,16 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
             for job, found in compare(seed, unroll, test).items():
                 results[job].append(found)
                 print(f"unroll {unroll}, seed {seed}, {job}: {np.round(found, 4)}", flush=True)
-        ours, theirs = (np.array(results[job]) for job in ("billow", "offline"))
-        names = ["error, 1 step", *(f"error, {n} steps" for n in REPORTED), "whole job"]
-        for i, name in enumerate(names):
-            values = float(np.median(ours[:, i])), float(np.median(theirs[:, i]))
-            unit = "s" if name == "whole job" else "VRMSE"
-            rows.append(row(f"unroll {unroll}: {name}", unit, values[0], "offline", values[1]))
-        for job, found in (("Billow", ours), ("offline", theirs)):
-            rows.append(row(f"unroll {unroll}: blown up, {job}", "rollouts", found[:, -1].sum()))
+        medians = {job: np.median(found, axis=0).tolist() for job, found in results.items()}
+        names = ["error, 1 step", *(f"error, {n} steps" for n in REPORTED)]
+        for job, time_name in (("billow", "whole job"), ("untuned", "job to the script's error")):
+            for i, name in enumerate([*names, time_name]):
+                unit = "s" if name == time_name else "VRMSE"
+                case = f"unroll {unroll}, {job}: {name}"
+                rows.append(row(case, unit, medians[job][i], "offline", medians["offline"][i]))
+        for job, seeds in results.items():
+            blown = sum(found[-1] for found in seeds)
+            rows.append(row(f"unroll {unroll}, {job}: blown up", "rollouts", blown))
     show("Kuramoto-Sivashinsky", rows, 4)
     return rows
 
@@ -58,18 +62,39 @@ def compare(seed: int, unroll: int, test: Array) -> dict[str, list[float]]:
     """Return each job's errors, its wall time, and how many of its rollouts blew up."""
     settings = {"seed": seed, "unroll": unroll, "lr": RATES[unroll]}
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as place:
-        folder, weights, file = (Path(place, name) for name in ("run", "offline.pt", "model"))
+        folder, weights = Path(place, "run"), Path(place, "offline.pt")
         ours_s = _timed("billow", out=str(folder), **settings)
         summary = billow.load_run(folder).summary
         if summary["training_steps"] != ks_case.STEPS:
             raise RuntimeError(f"The run took {summary['training_steps']} steps.")
         members = [m["seed"] for m in summary["ensemble"]["members"] if not m["held_out"]]
         theirs_s = _timed("offline", out=str(weights), members=members, **settings)
-        export(folder, file)
-        model = billow.load_model(file, trust="benchmarks")
-        *ours, blown = errors(lambda u: model.predict({"input": u})["target"], test)
+        *ours, blown = errors(billow_model(folder), test)
         *theirs, also_blown = errors(offline_model(weights), test)
-    return {"billow": [*ours, ours_s, blown], "offline": [*theirs, theirs_s, also_blown]}
+        untuned = run_untuned(Path(place), seed, unroll, test, bound=theirs[0])
+    return {
+        "billow": [*ours, ours_s, blown],
+        "untuned": untuned,
+        "offline": [*theirs, theirs_s, also_blown],
+    }
+
+
+def run_untuned(place: Path, seed: int, unroll: int, test: Array, *, bound: float) -> list[float]:
+    """Like one job of `compare`. The time is that of a job that stops at a one-step error."""
+    folder = place / "untuned"
+    ks_case.untuned(str(folder), seed, unroll, ks_case.STEPS, CHECKED_EVERY)
+    *found, blown = errors(billow_model(folder), test)
+    steps = first_step_within(folder, lambda path: errors(billow_model(path), test)[0], bound)
+    if steps is None:
+        return [*found, math.inf, blown]
+    settings = {"seed": seed, "unroll": unroll, "steps": steps, "checkpoint_every": steps}
+    return [*found, _timed("untuned", out=str(place / "timed"), **settings), blown]
+
+
+def billow_model(path: Path) -> Step:
+    """Load a run folder or a checkpoint."""
+    model = billow.load_model(path, trust="benchmarks")
+    return lambda u: model.predict({"input": u})["target"]
 
 
 def offline_model(weights: Path) -> Step:

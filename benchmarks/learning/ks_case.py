@@ -1,7 +1,9 @@
-"""The two jobs of `billow bench ks`: python -m benchmarks.learning.ks_case billow|offline JSON.
+"""The jobs of `billow bench ks`: python -m benchmarks.learning.ks_case JOB JSON.
 
-Both simulate the Kuramoto-Sivashinsky equation, train the same network for the same steps, and save
-it. This module does not import Billow, so that the offline job does not pay for that.
+All simulate the Kuramoto-Sivashinsky equation, train the same network, and save it. The jobs
+`billow` and `offline` have the same optimizer and steps, and `untuned` has those settings that
+`billow init` writes. This module does not import Billow, so that the offline job does not pay
+for that.
 """
 
 from __future__ import annotations
@@ -106,6 +108,19 @@ def with_billow(out: str, seed: int, unroll: int, lr: float) -> None:
     billow.run(config(seed, unroll, lr), out=out, inline=True)
 
 
+def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int) -> None:
+    """Like `with_billow`, with the optimizer, schedule, loss and average that `init` writes."""
+    import billow
+
+    settings = config(seed, unroll, lr=0.0)
+    learners = settings["learners"]
+    learners["optimizer"] = {"use": "learners.optimizers:Soap", "lr": 0.08}
+    learners["schedule"] = {"use": "learners.torch_optim:InverseSquareRoot"}
+    learners |= {"ema": 0.99, "checkpoint_every": checkpoint_every, "keep_checkpoints": STEPS}
+    learners["model"]["loss"] = {"use": "learners.components.losses:RootMeanSquareError"}
+    billow.run(settings, f"limits.max_steps={steps}", out=out, inline=True)
+
+
 def offline(out: str, seed: int, unroll: int, lr: float, members: Sequence[int]) -> None:
     """Simulate the members with these seeds, train on shuffled epochs, and save the weights."""
     torch.manual_seed(seed)
@@ -131,5 +146,5 @@ def offline(out: str, seed: int, unroll: int, lr: float, members: Sequence[int])
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    job: Any = with_billow if sys.argv[1] == "billow" else offline
-    job(**json.loads(sys.argv[2]))
+    jobs: dict[str, Any] = {"billow": with_billow, "untuned": untuned, "offline": offline}
+    jobs[sys.argv[1]](**json.loads(sys.argv[2]))

@@ -12,7 +12,9 @@ from workflow.suggestion.pairing import UNROLL, pairing_settings, takes_interval
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     BEFORE_MODEL,
+    GRAPH_LR,
     STEPS,
+    UNET_LR,
     replay_settings,
 )
 from workflow.windows.period import INTERVAL
@@ -122,6 +124,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         predict_change=flow(not steady),
+        lr=UNET_LR if mesh is None else GRAPH_LR,
         after_end=STEPS,
     )
 
@@ -165,6 +168,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> str:
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         predict_change=flow(False),
+        lr=UNET_LR if mesh is None else GRAPH_LR,
         after_end=5 * STEPS,
     )
 

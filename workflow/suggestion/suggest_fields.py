@@ -24,6 +24,7 @@ BATCHES = 4  # per sample
 COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
 REPLAY_BYTES = 2**32  # that the whole outputs in the reservoir may take
 MIN_RESERVOIR = 8
+UNET_LR, GRAPH_LR = 0.08, 0.03  # at the first step
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
 validation: {{keep_best: true{validation}}}
@@ -40,7 +41,9 @@ learners:
     use: learners.supervised:Supervised
 """
 AFTER_MODEL = """\
-  optimizer: {{use: "learners.optimizers:Adam", lr: 0.003}}
+    loss: {{use: "learners.components.losses:RootMeanSquareError"}}
+  optimizer: {{use: "learners.optimizers:Soap", lr: {lr}}}
+  schedule: {{use: "learners.torch_optim:InverseSquareRoot"}}   # for a stream of any length
   ema: 0.99                 # validate and export a moving average of the weights
 
 limits: {{steps_after_end: {after_end}}}
@@ -104,6 +107,7 @@ def suggest_field_config(source: Inventory) -> str:
         **replay_settings(grid, sum(channels.values()), min(8, max(2, len(numbers) // 2))),
         channels=sum(channels.values()),
         dimensions=len(grid),
+        lr=UNET_LR,
         after_end=STEPS,
     )
 
