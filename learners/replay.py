@@ -456,10 +456,8 @@ class Shard:
         share = self._batch_size * self._fraction
         whole = int(share + 1e-9)
         if self._fair or self._batch_size == 1:
-            rounded = whole + int(rng.random() < share - whole)
-        else:
-            rounded = whole
-        return rounded if self._fair else max(rounded, self._batch_size - len(self._recent))
+            return whole + int(rng.random() < share - whole)
+        return max(whole, self._batch_size - len(self._recent))
 
     def _choose_among_all(self, now: Array, rng: np.random.Generator) -> tuple[Array, int]:
         """Like `_choose_slots`, without a preference for either buffer."""

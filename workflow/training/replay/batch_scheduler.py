@@ -491,12 +491,13 @@ class BatchScheduler:
             for server in self.servers
         }
         coming = [prepared for prepared in self._prepared if prepared.step >= step]
-        trained = self.moments_after(step) if step else {}
+        moments = self.moments_after(step)
+        trained = moments if step else {}
         self._snapshot = ReplaySnapshot(
             step=step,
             servers=states,
             batches=self.batches(step),
-            moments=self.moments_after(step),
+            moments=moments,
             statistics=self.statistics.state(trained, coming),
             scheduler=self.state(step),
             windows=windows,
