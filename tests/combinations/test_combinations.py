@@ -117,14 +117,7 @@ def test_an_interrupted_run_ends_like_an_unbroken_one(trial, tmp_path, monkeypat
         stopped = billow.run(trial.config, out=tmp_path / "stopped", inline=True)
         assert StoppingAdam.calls_left <= 0
         resumed = billow.resume(stopped.folder, inline=True)
-    found, expected = result_of(resumed), result_of(trial.run)
-    held_out = {run.summary["held_out_samples"] for run in (resumed, trial.run)}
-    if features.limits_steps and len(held_out) > 1:
-        # At limits.max_steps, the validation samples include those that replay has read ahead.
-        del found["loss"], expected["loss"]
-        assert found == expected
-        pytest.xfail("The final validation loss is of other samples.")
-    assert found == expected
+    assert result_of(resumed) == result_of(trial.run)
 
 
 def test_every_way_to_use_the_model_agrees(trial, tmp_path):

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import signal
 import socket
@@ -302,6 +303,7 @@ class BaseRun(ABC):
             steady=plan.rules > 2,
             start=actors.shard,
             prepare=config.replay.prefetch,
+            last_step=self._last_drawn_step(),
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
             on_insert=self.validator.trained.add,
@@ -330,6 +332,17 @@ class BaseRun(ABC):
         baselines.weights = self._cell_weights
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
+
+    def _last_drawn_step(self) -> float:
+        """Return the step limit, plus the steps that a comparison of checkpoints draws ahead."""
+        config = self.config
+        limit = config.limits.max_steps
+        if not limit:
+            return math.inf
+        if not config.validation.ranks_checkpoints:
+            return limit
+        last_compared = limit - limit % config.learners.checkpoint_every
+        return max(limit, last_compared + config.replay.prefetch)
 
     def _cell_weights(self) -> CellWeights:
         chain = self.plan.chain

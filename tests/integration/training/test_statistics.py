@@ -121,3 +121,12 @@ def test_a_sharded_optimizer_refuses_soap():
     del learners["ema"], learners["schedule"], learners["model"]["predict_change"]
     with pytest.raises(billow.ConfigError, match="does not support the optimizer Soap"):
         billow.check(settings, "reducer.sends=weights", "reducer.count=2")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("keep_best", [False, True])
+def test_a_step_limit_fixes_the_validation_samples(tmp_path, keep_best):
+    settings = "limits.max_steps=17", "replay.prefetch=6", f"validation.keep_best={keep_best}"
+    run = billow.run(config(), *settings, inline=True, out=tmp_path / "run")
+    last = [t for t in range(1, OUTPUTS) if t % 6 not in (3, 4)][16]
+    assert run.summary["held_out_samples"] == len(range(3, last, 6))

@@ -12,6 +12,7 @@ and the steps that were drawn before it are entered from their full manifests.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -55,6 +56,8 @@ class BatchScheduler:
         steady: See `BatchStatistics`.
         start: Starts the server with a given name, which is that of its first shard.
         prepare: The number of steps that are always drawn ahead.
+        last_step: Nothing is inserted once so many steps are drawn. The validation samples of a run
+            that stops there thus do not depend on how far the stream has been read ahead.
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
         on_loss: Receives the samples and the loss of each micro-batch that was trained on.
         on_insert: Receives the fingerprints of each iteration's training samples.
@@ -79,6 +82,7 @@ class BatchScheduler:
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
         steady: bool = True,
+        last_step: float = math.inf,
         lag: int = 0,
         on_loss: LossListener | None = None,
         on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
@@ -92,6 +96,7 @@ class BatchScheduler:
         self._journal = driver.journal
         self._dispatcher = driver.dispatcher
         self._prepare = prepare
+        self._last_step = last_step
         self._lag = lag
         self._on_loss = on_loss
         self._on_insert = on_insert
@@ -187,7 +192,7 @@ class BatchScheduler:
                 due.append(self._new_step())
                 self._prepared.append(due[-1])
                 self._batches_made += 1
-            elif ready:
+            elif ready and self._batches_made < self._last_step:
                 self._draw(due)
                 due = []
                 self._insert(ready)
