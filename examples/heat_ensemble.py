@@ -1,10 +1,13 @@
 """Learn a time step of the 2-D heat equation from 16 simulations with different diffusivities."""
 
 import numpy as np
-from torch import nn, optim
+from torch import nn
 
 import billow
+from learners.components.losses import RootMeanSquareError
+from learners.optimizers import Soap
 from learners.supervised import Supervised
+from learners.torch_optim import InverseSquareRoot
 from transforms.fields import NextStep, Parameters
 
 
@@ -25,13 +28,18 @@ chain = [
     {"use": NextStep, "records": ["u"]},
     {"use": Parameters, "names": ["alpha"], "append_to": "input"},
 ]
-model = {"use": Supervised, "network": network}
 config = {
     "name": "heat",
     "seed": 1,
     "source": {"producer": simulate, "ensemble": ensemble},
     "transforms": {"chain": chain},
-    "learners": {"count": 1, "model": model, "optimizer": {"use": optim.Adam, "lr": 0.005}},
+    "learners": {
+        "count": 1,
+        "model": {"use": Supervised, "network": network, "loss": {"use": RootMeanSquareError}},
+        "optimizer": {"use": Soap, "lr": 0.08},
+        "schedule": {"use": InverseSquareRoot},
+        "ema": 0.99,
+    },
 }
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ def trajectory(seed):
 
 
 network = {"use": "learners.unet:UNet", "channels": 1, "dimensions": 1, "periodic": True}
+loss = {"use": "learners.components.losses:RootMeanSquareError"}
 config = {
     "name": "ks",
     "source": {"producer": trajectory, "ensemble": {"members": 12}},
@@ -25,8 +26,9 @@ config = {
     "replay": {"reservoir": 2000, "replay_fraction": 0.9, "batches_per_sample": 0.25},
     "learners": {
         "count": 1,
-        "model": {"use": "learners.supervised:Supervised", "network": network},
-        "optimizer": {"use": "torch.optim:Adam", "lr": 0.005},
+        "model": {"use": "learners.supervised:Supervised", "network": network, "loss": loss},
+        "optimizer": {"use": "learners.optimizers:Soap", "lr": 0.08},
+        "schedule": {"use": "learners.torch_optim:InverseSquareRoot"},
         "ema": 0.99,
     },
     "limits": {"steps_after_end": 400},

@@ -110,14 +110,16 @@ def with_billow(out: str, seed: int, unroll: int, lr: float) -> None:
 
 def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int) -> None:
     """Like `with_billow`, with the optimizer, schedule, loss and average that `init` writes."""
+    import yaml
+
     import billow
+    from workflow.suggestion.suggest_fields import LOSS, OPTIMIZER, UNET_LR
 
     settings = config(seed, unroll, lr=0.0)
     learners = settings["learners"]
-    learners["optimizer"] = {"use": "learners.optimizers:Soap", "lr": 0.08}
-    learners["schedule"] = {"use": "learners.torch_optim:InverseSquareRoot"}
-    learners |= {"ema": 0.99, "checkpoint_every": checkpoint_every, "keep_checkpoints": STEPS}
-    learners["model"]["loss"] = {"use": "learners.components.losses:RootMeanSquareError"}
+    learners |= yaml.safe_load(OPTIMIZER.format(lr=UNET_LR))
+    learners["model"] |= yaml.safe_load(LOSS.format())
+    learners |= {"checkpoint_every": checkpoint_every, "keep_checkpoints": STEPS}
     billow.run(settings, f"limits.max_steps={steps}", out=out, inline=True)
 
 

@@ -13,10 +13,11 @@ from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
 from workflow.suggestion.suggest_declared import suggest_declared_config
-from workflow.suggestion.suggest_fields import STEPS, suggest_field_config
+from workflow.suggestion.suggest_fields import OPTIMIZER, STEPS, suggest_field_config
 from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
+LR = 0.03  # at the first step
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
@@ -49,7 +50,6 @@ replay:
 learners:
   count: {learners}
   model: {{use: "learners.mixture:CloudMixture", points: 256, features: {columns}}}
-  optimizer: {{use: "learners.optimizers:Adam", lr: 0.005}}
 """
 
 
@@ -97,7 +97,7 @@ def _untried_config(source: Inventory, species: str | None) -> str:
     # Boxes may be empty, so only one sample per populated iteration is certain.
     iterations = sum(map(bool, info.counts))
     samples = iterations * sum(source.boxes) / len(source.boxes)
-    return TEMPLATE.format(
+    return (TEMPLATE + OPTIMIZER).format(
         source=_source_section(source),
         tiles=json.dumps(dict.fromkeys(source.axes or ("x", "y"), 2)),
         all_species=json.dumps(sorted(totals))[1:-1],
@@ -109,6 +109,7 @@ def _untried_config(source: Inventory, species: str | None) -> str:
         batch_size=min(8, max(2, iterations // 2)),
         batches=max(4, math.ceil(STEPS / samples)),
         learners=2 if iterations >= 40 else 1,
+        lr=LR,
         columns=sum(map(len, groups)),
     )
 
