@@ -26,11 +26,13 @@ from workflow.streams.files.series import detect_engine
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import StreamState
+from workflow.utils.backoff import SEARCH_S, Backoff
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
 EXIT_S = 2.0  # time for a member to exit after SIGTERM, or after its stream broke
+LOOK_S = 1.0  # the longest pause between looks for a member's stream
 DRAIN_S = 10.0  # time for the end of a stream to arrive after its writer exited
 NOT_INHERITED = ("Queue", "Rendezvous", "Reserve")  # SST parameters that could lose outputs
 # Leads a member's process group, and ends the group if the owner of its input dies.
@@ -119,7 +121,8 @@ class ProcessAttempt:
         self._feed: Feed | None = None
         self._waiting_since: float | None = None
         self._exited_at: float | None = None
-        self._scan_at = 0.0
+        self._looks = Backoff(SCAN_S, LOOK_S)  # at the expected stream
+        self._searches = Backoff(SCAN_S, SEARCH_S)  # for one of another name
         self._began = time.monotonic()
         self.done = False
         shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
@@ -231,10 +234,11 @@ class ProcessAttempt:
                 raise NodeLost(f"it wrote nothing to {path}; check source.ensemble.output")
             files = [path, *(self._folder / other.contact for other in self._secondary.values())]
             return partial(finished_feed, files, name=self._name, layout=self._layout)
-        if self._output.suffix != ".sst" or time.monotonic() < self._scan_at:
+        if self._output.suffix != ".sst" or not self._looks.is_due():
             return None
-        self._scan_at = time.monotonic() + SCAN_S
-        path = self._output if named else min(self._folder.rglob("*.sst"), default=self._output)
+        path = self._output
+        if not named and self._searches.is_due():
+            path = min(self._folder.rglob("*.sst"), default=path)
         contact, _ = read_contact(path)
         if contact is None:
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
+import os
 import subprocess
 import threading
 import time
@@ -20,6 +21,7 @@ from workflow.errors import ConfigError
 from workflow.loggers.progress import FOLDER, LoggerProgress
 from workflow.state.journal import Journal, encode, run_file
 from workflow.utils.commands import billow_command
+from workflow.utils.file_times import SECOND_NS
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
@@ -47,7 +49,8 @@ class LoggerProcess:
     def __init__(self, spec: Mapping[str, Any], name: str, folder: Path, config: Any) -> None:
         self._use, self._folder = spec["use"], folder
         self._file, self._log = folder / FOLDER / f"{name}.json", folder / FOLDER / f"{name}.log"
-        self._began, self._reported = time.time(), set[str]()
+        self._reported: set[str] = set()
+        self._earlier_ns = _backdate(self._file)
         self._goal = 0, time.monotonic()  # a size of the journal, and when it was reached
         self._file.parent.mkdir(exist_ok=True)
         with self._log.open("ab") as output:
@@ -110,7 +113,7 @@ class LoggerProcess:
 
     def _progress(self) -> LoggerProgress:
         with suppress(OSError):
-            if self._file.stat().st_mtime >= self._began:  # and not of an earlier start
+            if self._file.stat().st_mtime_ns != self._earlier_ns:  # not of an earlier start
                 return LoggerProgress.read(self._file)
         return LoggerProgress()
 
@@ -124,6 +127,17 @@ class LoggerProcess:
             log.warning("Logger %s: %s. See %s.", self._use, why, self._log)
             with Journal(run_file(self._folder).with_name("loggers.jsonl"), "loggers") as journal:
                 journal.write(f"logger/{what}", logger=self._use, why=why)
+
+
+def _backdate(file: Path) -> int | None:
+    """Give a file a time [ns] that no later write can get, and return it. None without the file."""
+    try:
+        about = file.stat()
+        with suppress(PermissionError):  # of another user
+            os.utime(file, ns=(about.st_atime_ns, about.st_mtime_ns - SECOND_NS))
+        return file.stat().st_mtime_ns
+    except OSError:
+        return None
 
 
 def _position(progress: LoggerProgress) -> str:

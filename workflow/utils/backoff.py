@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import time
+
 LONGEST_S = 0.1
+SEARCH_S = 10.0  # the longest pause between searches of a tree of folders
 SHARE = 0.1  # of the time waited so far
 
 
@@ -11,17 +15,28 @@ class Backoff:
 
     Args:
         shortest_s: The first pause.
+        longest_s: The limit of the pauses.
     """
 
-    def __init__(self, shortest_s: float) -> None:
+    def __init__(self, shortest_s: float, longest_s: float = LONGEST_S) -> None:
         self._shortest_s = shortest_s
+        self._longest_s = longest_s
+        self._due_at = -math.inf
         self._waited_s = 0.0
 
     def next_s(self) -> float:
         """Return the pause after a poll that found nothing."""
-        pause_s = max(self._shortest_s, min(SHARE * self._waited_s, LONGEST_S))
+        pause_s = max(self._shortest_s, min(SHARE * self._waited_s, self._longest_s))
         self._waited_s += pause_s
         return pause_s
+
+    def is_due(self) -> bool:
+        """For a loop that cannot sleep: return whether the pause is over, and begin the next."""
+        now = time.monotonic()
+        if now < self._due_at:
+            return False
+        self._due_at = now + self.next_s()
+        return True
 
     def reset(self) -> None:
         """Note that the wait is over."""

@@ -20,10 +20,15 @@ def check_new_path(path: Path, option: str = "--out") -> Path:
     """Return `path`, or raise ConfigError if it exists or cannot be created."""
     if os.path.exists(path):  # Path.exists raises on an inaccessible folder
         raise ConfigError(f"{option} {path}: the path already exists. Choose a new one.")
-    above = next(folder for folder in path.absolute().parents if os.path.exists(folder))
+    above = nearest_existing(path.absolute())
     if not (above.is_dir() and os.access(above, os.W_OK | os.X_OK)):
         raise ConfigError(f"{option} {path} cannot be created: {above} is not a writable folder.")
     return path
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return a path if it exists, or else the closest folder above it that does."""
+    return next(each for each in (path, *path.parents) if os.path.exists(each))
 
 
 def dated_path(folder: Path, name: str) -> Path:

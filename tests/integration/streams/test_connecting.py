@@ -61,7 +61,6 @@ def foreign_writer(path):
 def leave_behind(path, end):
     subprocess.run([sys.executable, "-c", PREDECESSOR, path, end], env=python_environment())
     kit.wait_for(lambda: writer_note_path(path).life().value == end, "end of the writer")
-    time.sleep(0.05)  # longer than the resolution of timestamps
 
 
 def read_all(path):

@@ -17,10 +17,12 @@ from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
+from workflow.streams.files.queue import SCAN_S
 from workflow.streams.files.series import resolve_source
 from workflow.streams.sst.contact import Contact
 from workflow.training.protocols import Progress
 from workflow.types import StreamState
+from workflow.utils.backoff import SEARCH_S, Backoff
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +121,7 @@ class SourceSupervisor:
         self._loss_reason = self._loss_reason or self._stall_reason
         self._stall_reason = ""
         self._warned_of_stalls.clear()
+        self._searches = Backoff(SCAN_S, SEARCH_S)
         self._ingest.begin_stream(self.source.name)
 
     def _next_generation(self) -> None:
@@ -136,6 +139,9 @@ class SourceSupervisor:
     def _find_contact(self) -> None:
         """Poll for connection details, which may replace stale ones, until the timeout."""
         ingest = self._ingest
+        awaits_files = ingest.contact is None and self._config.source.follow
+        if awaits_files and time.monotonic() <= self._deadline and not self._searches.is_due():
+            return
         contact, self._no_contact_reason = self.source.look()
         if contact is not None and contact != ingest.contact:
             self._use_contact(contact)

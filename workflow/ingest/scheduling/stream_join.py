@@ -47,6 +47,7 @@ from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
+from workflow.utils.file_times import SECOND_NS, written_by_s
 
 log = logging.getLogger(__name__)
 
@@ -322,7 +323,8 @@ class StreamJoin:
         endpoint = stream.endpoint
         if endpoint.live or not (self._main_is_live and self._main_opened_ns):
             return False
-        return last_written_ns(Path(endpoint.path), endpoint.engine) < self._main_opened_ns
+        written_ns = last_written_ns(Path(endpoint.path), endpoint.engine)
+        return written_by_s(written_ns) < self._main_opened_ns / SECOND_NS
 
     def _may_be_written_anew(self, stream: SecondaryStream) -> bool:
         """Return whether a restarted simulation may be about to replace a stream's files.

@@ -97,7 +97,7 @@ def open_sst(
                         return _open_with_unique_id(file, parameters, path, found)
                 except RuntimeError as e:
                     # A writer that was killed while opening cannot be told from a predecessor.
-                    last = replace(writer_note_path(path), since_ns=0).life()
+                    last = replace(writer_note_path(path), contact="").life()
                     cause = "its last known writer is lost" if last is WriterState.LOST else ""
                     why = f"cannot connect to its contact address: {cause or error_message(e)}"
             if time.monotonic() > ends:

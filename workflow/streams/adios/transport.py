@@ -36,9 +36,13 @@ def explaining_transport(path: Path | str) -> Iterator[None]:
             if not (found := MISSING.search(held.read())):
                 raise
             os.ftruncate(held.fileno(), 0)
+            transport = found[1].decode().upper()
+            why = "this build of ADIOS2 lacks"
+            if transport == "MPI":
+                why = "needs readers that are MPI programs"
             raise ConfigError(
-                f"{path}: the writer chose the {found[1].decode().upper()} data transport, which "
-                "this build of ADIOS2 lacks. Restart it with the SST engine parameter "
+                f"{path}: the writer chose the {transport} data transport, which "
+                f"{why}. Restart it with the SST engine parameter "
                 "DataTransport=WAN: in WarpX, <diag>.adios2_engine.parameters.DataTransport = WAN; "
                 'in PIConGPU and openPMD-api, {"adios2": {"engine": {"parameters": '
                 '{"DataTransport": "WAN"}}}}.'

@@ -15,6 +15,7 @@ import itertools
 import logging
 import math
 import os
+import re
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -34,12 +35,42 @@ from workflow.streams.files.series import (
     similar_files,
 )
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.utils.backoff import SEARCH_S, Backoff
+from workflow.utils.file_times import ChangeWatch, Fingerprint, largest_rounding_s, written_by_s
+from workflow.utils.files import nearest_existing
 
 SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems
 RECENT_S = 10.0  # a series that changed this recently looks unfinished
 FIRST_FILE_S = 300.0  # the same for a series of one file, whose output interval is unknown
+FILES_PER_S = 20  # that a waiting reader examines, since each is a request to a metadata server
+LONGEST_REST_S = 30.0
+TIME_FOLDER = re.compile(r"-?\d+(\.\d*)?(e[-+]?\d+)?")  # of OpenFOAM
 
-Fingerprint = tuple[tuple[int, int], ...]  # size and modification time of each part of a file
+
+def rest_s(files: int) -> float:
+    """Return how long to wait before examining so many files again."""
+    return min(files / FILES_PER_S, LONGEST_REST_S)
+
+
+class _Listing:
+    """The files of a source, which are listed again when their folder changes.
+
+    They are also listed after each `rest_s`, because a glob can match in other folders, and NFS
+    caches a folder's time.
+    """
+
+    def __init__(self) -> None:
+        self._files: dict[int, Path] = {}
+        self._watch = ChangeWatch()
+        self._expires_at = -math.inf
+
+    def files(self, path: Path, now: float) -> dict[int, Path]:
+        last = next(reversed(self._files.values()), path)
+        folders = sorted({nearest_existing(path.parent), last.parent})
+        if self._watch.may_have_changed(_marks(folders)) or now >= self._expires_at:
+            self._files = _files(path)
+            self._expires_at = now + rest_s(len(self._files))
+        return self._files
 
 
 class FileQueue:
@@ -76,6 +107,8 @@ class FileQueue:
         self._waiting: deque[tuple[int, Path]] = deque()
         self._taken: dict[Path, Fingerprint] = {}
         self._watched: tuple[Path, Fingerprint] | None = None
+        self._watch_at = -math.inf  # when that file is examined next
+        self._listing = _Listing()
         self._changed_at, self._scan_at = clock(), -math.inf
         self.over, self.number = False, 0
         self.writer_at = -math.inf
@@ -87,6 +120,7 @@ class FileQueue:
     def wait_for_first(self, name: str, deadline_s: float) -> None:
         """Block until a file exists, or raise StreamTimeout."""
         ends = time.monotonic() + deadline_s
+        backoff = Backoff(SCAN_S, SEARCH_S)
         while True:
             self.path = resolve_source(self.path, self._engine)
             if self.has_more():
@@ -97,12 +131,15 @@ class FileQueue:
                     f"stream '{name}': no {what} appeared at {self.path} within {deadline_s:g} s. "
                     "Check the path and that the writer has started."
                 )
-            time.sleep(SCAN_S)
+            time.sleep(min(backoff.next_s(), max(0.0, ends - time.monotonic())))
 
     def has_more(self) -> bool:
         """Return whether an unread file exists, complete or not."""
+        return self._refill(lambda: _files(self.path))
+
+    def _refill(self, listed: Callable[[], dict[int, Path]]) -> bool:
         if len(self._waiting) < 2:
-            files = _files(self.path).items()
+            files = listed().items()
             self._waiting = deque((n, file) for n, file in files if file not in self._taken)
             if self._arrange is not None and self.is_series:
                 self._reorder(self._arrange(self.path, [file for _, file in self._waiting]))
@@ -133,13 +170,13 @@ class FileQueue:
         now = self._clock()
         if self.over or now < self._scan_at:
             return None
-        if self.has_more() and self._waiting:
+        if self._is_idle(now) or not self.is_series:
+            self.has_more()  # the series may end now, so an earlier listing will not do
+        else:
+            self._refill(lambda: self._listing.files(self.path, now))
+        if self._waiting:
             number, file = self._waiting[0]
-            marks = fingerprint(file)
-            if self._watched != (file, marks):
-                self._watched, self._changed_at = (file, marks), now
-            if self._engine == "zarr" and self._idle_s is not None and self._is_idle(now):
-                self._note_chunks(file, marks, now)
+            self._watch(file, now)
             if self._is_idle(now) or self._is_ready(number, file):
                 self._waiting.popleft()
                 self._taken[file], self.number = fingerprint(file), number
@@ -154,6 +191,19 @@ class FileQueue:
         self._scan_at = now + SCAN_S
         return None
 
+    def _watch(self, file: Path, now: float) -> None:
+        """Postpone the timeout if the next file is new or has changed."""
+        is_known = self._watched is not None and self._watched[0] == file
+        if is_known and now < self._watch_at and not self._is_idle(now):
+            return
+        marks = fingerprint(file)
+        self._watch_at = now + rest_s(len(marks))
+        if self._watched != (file, marks):
+            self._watched = file, marks
+            self._changed_at = now
+        if self._engine == "zarr" and self._idle_s is not None and self._is_idle(now):
+            self._note_chunks(file, marks, now)
+
     def _note_chunks(self, store: Path, marks: Fingerprint, now: float) -> None:
         """Postpone the timeout if any chunk was written. That is too slow for every scan."""
         known_ns = max([self._newest_chunk_ns, *(written_ns for _, written_ns in marks)])
@@ -166,7 +216,10 @@ class FileQueue:
         self._changed_at = min(now, self._changed_at + (newest_ns - known_ns) / 1e9)
 
     def _is_idle(self, now: float) -> bool:
-        return self._idle_s is None or now - self._changed_at >= self._idle_s
+        if self._idle_s is None:
+            return True
+        unseen_s = largest_rounding_s(self._watched[1]) if self._watched else 0.0
+        return now - self._changed_at >= self._idle_s + unseen_s
 
     def _is_ready(self, number: int, file: Path) -> bool:
         has_successor = len(self._waiting) > 1
@@ -202,8 +255,11 @@ def existing_files(path: Path, engine: str) -> list[Path]:
 def last_written_ns(path: Path, engine: str) -> int:
     """Return the modification time of a source's last file, or 0 if it has none."""
     files = existing_files(path, engine)
-    parts = fingerprint(files[-1]) if files else ()
-    return max((written_ns for _, written_ns in parts), default=0)
+    return _newest_ns(files[-1]) if files else 0
+
+
+def _newest_ns(file: Path) -> int:
+    return max((written_ns for _, written_ns in fingerprint(file)), default=0)
 
 
 def _files(path: Path) -> dict[int, Path]:
@@ -220,17 +276,28 @@ def fingerprint(file: Path) -> Fingerprint:
         parts = _case_parts(case) if case else _zarr_parts(file)
         if not parts:
             parts = sorted([*file.glob("md.*"), *file.glob("data.*")]) if file.is_dir() else [file]
+    except OSError:
+        return ()
+    return _marks(parts)
+
+
+def _marks(parts: Sequence[Path]) -> Fingerprint:
+    try:
         return tuple((facts.st_size, facts.st_mtime_ns) for facts in map(Path.stat, parts))
     except OSError:
         return ()
 
 
 def _case_parts(case: Path) -> list[Path]:
-    """Return the folders that hold the times of an OpenFOAM case, and the newest time's files."""
+    """Return the folders that hold the times of an OpenFOAM case, and the latest time's files."""
     folders = [folder for folder in (case, case / "processor0") if folder.is_dir()]
-    times = (entry for folder in folders for entry in folder.glob("[0-9]*") if entry.is_dir())
-    newest = max(times, key=lambda entry: entry.stat().st_mtime_ns, default=None)
-    return [*folders, *(sorted(newest.iterdir()) if newest else ())]
+    parts = [*folders]
+    for folder in folders:
+        times = filter(TIME_FOLDER.fullmatch, os.listdir(folder))
+        latest = max(times, key=float, default=None)
+        if latest is not None:
+            parts += sorted((folder / latest).glob("*"))
+    return parts
 
 
 def _zarr_parts(folder: Path) -> list[Path]:
@@ -301,7 +368,7 @@ def unfinished_reason(path: Path, engine: str, *, since: float = math.inf) -> st
         return ""  # these mark their own end
     if engine != "vtk" and not is_closed(files[-1]):
         return f"{files[-1].name} is not closed"
-    times = sorted(max((t for _, t in fingerprint(f)), default=0) / 1e9 for f in files[-4:])
+    times = sorted(written_by_s(_newest_ns(file)) for file in files[-4:])
     usual = FIRST_FILE_S if is_series(path) else 0.0
     due_s = max((3 * (b - a) for a, b in itertools.pairwise(times)), default=usual)
     age_s = max(0.0, time.time() - times[-1])

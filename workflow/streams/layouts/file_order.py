@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from itertools import groupby, pairwise
@@ -12,11 +12,12 @@ from typing import Literal
 
 from workflow.errors import ConfigError
 from workflow.streams.files.names import family_glob, is_glob, names_give_order
-from workflow.streams.files.queue import Fingerprint, fingerprint
+from workflow.streams.files.queue import fingerprint
 from workflow.streams.layouts.formats import MID_WRITE, is_blank, open_store
 from workflow.streams.layouts.outputs import Output, Outputs
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import Store
+from workflow.utils.file_times import ChangeWatch
 
 SAMPLED = 128  # files that show whether the numbers of a long series follow its times
 
@@ -43,7 +44,8 @@ class FileOrder:
     ) -> None:
         self._stores_of = stores_of
         self._layout = layout
-        self._starts: dict[Path, tuple[Fingerprint, Start]] = {}
+        self._starts: dict[Path, Start] = {}
+        self._watches: dict[Path, ChangeWatch] = defaultdict(ChangeWatch)
         self._reference_s = 0.0
         self.by_name = True
 
@@ -70,7 +72,7 @@ class FileOrder:
             times = list(self._times(sampled).values())
             has_restarted = len(set(times)) < len(times)
             if has_restarted or times == sorted(times):
-                empty = {file for file in sampled if self._start(file) == "empty"}
+                empty = {file for file in sampled if self._starts[file] == "empty"}
                 return [file for file in files if file not in empty]
         self.by_name = False
         starts = self._times(files)
@@ -84,14 +86,13 @@ class FileOrder:
         return {file: start for file, start in starts.items() if not isinstance(start, str)}
 
     def _start(self, file: Path) -> Start:
-        marks = fingerprint(file)
-        if file not in self._starts or self._starts[file][0] != marks:
+        if self._watches[file].may_have_changed(fingerprint(file)):
             start: Start = "unusable"
             with suppress(*MID_WRITE), closing(self._stores_of(file)) as stores:
                 if (store := next(stores, None)) is not None:
                     start = self._first_time(Outputs(store, self._layout))
-            self._starts[file] = marks, start
-        return self._starts[file][1]
+            self._starts[file] = start
+        return self._starts[file]
 
     def _first_time(self, outputs: Outputs) -> Start:
         if not outputs.has_data():  # later files may need its static arrays

@@ -16,6 +16,7 @@ from workflow.streams.files.queue import fingerprint
 from workflow.streams.layouts.hdf5_gaps import Gaps, open_hdf5
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
 from workflow.types import Array
+from workflow.utils.file_times import ChangeWatch
 
 OPEN_DATASETS = 64  # each has a chunk cache
 RETRIES, RETRY_S = 100, 0.1  # of a read that meets a writer between two flushes
@@ -35,7 +36,7 @@ class Hdf5Store(FileStore):
         super().__init__()
         self._path = path
         self._growing = growing
-        self._fingerprint = fingerprint(path) if growing else ()
+        self._watch = ChangeWatch()
         self._file = open_hdf5(path)
         self._gaps: dict[str, Gaps] = {}  # of the open datasets
         self._open: dict[str, Any] = {}
@@ -112,13 +113,12 @@ class Hdf5Store(FileStore):
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         for _ in range(RETRIES if self._growing else 0):
             try:
-                if (now := fingerprint(self._path)) != self._fingerprint:
+                if self._watch.may_have_changed(fingerprint(self._path)):
                     self.close()
                     self._file = open_hdf5(self._path)
-                    self._fingerprint = now
                 return self._read_once(name, where)
             except (OSError, RuntimeError):
-                self._fingerprint = ()
+                self._watch = ChangeWatch()
                 time.sleep(RETRY_S)
         self._growing = False  # the fault is no matter of timing
         return self._read_once(name, where)

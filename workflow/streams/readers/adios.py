@@ -12,6 +12,7 @@ step or the end, even with timeout 0.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
@@ -59,6 +60,7 @@ from workflow.streams.sst.presence import ReaderPhase, ReaderStatusFile, WriterS
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.streams.status import OVER
 from workflow.types import StreamState
+from workflow.utils.backoff import SEARCH_S
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.file_order import FileOrder
@@ -125,6 +127,7 @@ class AdiosReader(StepReader):
 
         # The open stream or file.
         self._order = _file_order(layout) if layout and is_glob(Path(path)) else None
+        self._may_be_silent_at = -math.inf
         self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock, arrange=self._order)
         self._file = Path(path)
         self._file_is_empty = True
@@ -489,9 +492,11 @@ class AdiosReader(StepReader):
             self._mark_lost("the file is truncated: its writer did not close it")
         elif life is WriterState.UNKNOWN:
             overdue = self._state is StreamState.STALLED or self._idle_s is not None
-            silent_s = opened.note.silent_s() if overdue else 0.0
-            if overdue and silent_s > self._lost_s:
-                self._mark_lost(f"nothing was written to it for {silent_s:.0f} s")
+            if overdue and self._clock() >= self._may_be_silent_at:
+                silent_s = opened.note.silent_s()  # this examines the file of every rank
+                self._may_be_silent_at = self._clock() + min(SEARCH_S, self._lost_s - silent_s)
+                if silent_s > self._lost_s:
+                    self._mark_lost(f"nothing was written to it for {silent_s:.0f} s")
 
     def _mark_lost(self, reason: str) -> None:
         """Mark the producer lost, unless it closed the stream before the connection dropped."""

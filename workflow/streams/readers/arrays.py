@@ -9,7 +9,7 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.streams.files.names import is_glob
-from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked
+from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked, rest_s
 from workflow.streams.layouts.file_order import FileOrder
 from workflow.streams.layouts.formats import MID_WRITE, is_blank, open_store
 from workflow.streams.layouts.numbering import Stamp
@@ -19,6 +19,7 @@ from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import FileStore, warn_once
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.utils.file_times import ChangeWatch
 
 MAX_NAMED = 8  # files in a warning
 REOPEN_S = 0.25  # minimum interval between two looks at a growing file
@@ -54,8 +55,8 @@ class ArrayFileReader(StepReader):
         self._follows = idle_s is not None
         self._grows = self._follows and not self._files.is_series and not layout.has_trajectories
         self._seen = self._queued = 0  # outputs of a growing file
-        self._checked_at = -math.inf  # when a growing file was last examined
-        self._fingerprint: object = None  # that it had then
+        self._look_at = -math.inf  # when a growing file is examined next
+        self._watch = ChangeWatch()
         self._file = path
         self._store: FileStore | None = None
         self._latest: Iteration | None = None  # the last one that was parsed
@@ -155,13 +156,12 @@ class ArrayFileReader(StepReader):
 
     def _read_growing(self) -> bool:
         now = self._clock()
-        if now - self._checked_at < REOPEN_S:
+        if now < self._look_at:
             return False
-        self._checked_at = now
         file = self._files.path
-        before = self._fingerprint
-        self._fingerprint = fingerprint(file)
-        return self._fingerprint != before and self._load_growing(file)
+        marks = fingerprint(file)
+        self._look_at = now + max(REOPEN_S, rest_s(len(marks)))
+        return self._watch.may_have_changed(marks) and self._load_growing(file)
 
     def _load_growing(self, file: Path) -> bool:
         try:

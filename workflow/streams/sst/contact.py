@@ -15,13 +15,19 @@ import re
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from workflow.errors import ConfigError
 from workflow.streams.files.series import PATTERN, resolve_source
-from workflow.streams.sst.presence import WriterState, WriterStatusFile, adios_version
+from workflow.streams.sst.presence import (
+    MAX_CONTACT_BYTES,
+    WriterState,
+    WriterStatusFile,
+    adios_version,
+    contact_text,
+)
 
 GRACE_S = 5.0  # extra time after the deadline for a reader that hangs in Open
 MAGIC = "#ADIOS2-SST v"
@@ -40,7 +46,7 @@ class Contact:
 
     path: str
     text: str = ""
-    mark: tuple[int, ...] = ()  # inode and mtime [ns], to detect a restarted writer
+    mark: tuple[int, ...] = ()  # inode and mtime [ns] of the contact file
     late: bool = False  # the stream has started, so readers are admitted at its next step
 
     def age_s(self) -> float | None:
@@ -69,13 +75,9 @@ def writer_note_path(path: Path | str, contact: Contact | None = None) -> Writer
 
     It describes the writer of `contact`, or of the present contact file, but no earlier one.
     """
-    name, since_ns = contact_name(path), 0
-    if contact is not None and contact.mark:
-        since_ns = contact.mark[1]
-    else:
-        with suppress(OSError):
-            since_ns = os.stat(name + ".sst").st_mtime_ns
-    return WriterStatusFile(file=Path(name + ".writer"), since_ns=since_ns)
+    name = contact_name(path)
+    text = contact.text if contact and contact.text else contact_text(Path(name + ".sst"))
+    return WriterStatusFile(file=Path(name + ".writer"), contact=text)
 
 
 def read_contact(path: Path | str) -> tuple[Contact | None, str]:
@@ -110,9 +112,7 @@ def _read(file: Path) -> tuple[tuple[int, ...], bytes]:
     """Return the mark and content from one descriptor, as a new writer may replace the file."""
     with file.open("rb") as opened:
         facts = os.fstat(opened.fileno())
-        content = opened.read(1 << 16)
-        if os.fstat(opened.fileno()).st_mtime_ns != facts.st_mtime_ns:
-            content = b""  # still being written
+        content = opened.read(MAX_CONTACT_BYTES)
     return (facts.st_ino, facts.st_mtime_ns), content
 
 

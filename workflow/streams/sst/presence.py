@@ -30,12 +30,16 @@ from typing import Any
 import psutil
 
 from workflow.streams.sst.routes import writer_port
+from workflow.utils.backoff import Backoff
+from workflow.utils.file_times import ChangeWatch, written_by_s
 from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
 FOLDER = ".readers"  # suffix of the stream name
 NEW = ".new"  # suffix of a status file that is being written
-TICK_NS = 50_000_000  # longer than the timestamp resolution of file systems
+POLL_S = 0.02  # the first pause of a writer that waits for a reader
+ADMIT_S = 0.2  # interval between empty steps that admit readers
+MAX_CONTACT_BYTES = 2**16
 
 
 class WriterState(enum.Enum):
@@ -54,13 +58,13 @@ class WriterStatusFile:
 
     Attributes:
         file: Its path.
-        since_ns: When the stream in question was opened, as an mtime. A writer that is gone and
-            last wrote the file before then is a predecessor, and is ignored: other programs open
-            a stream of the same name without replacing the file.
+        contact: The `contact_text` of the stream in question, if known. A writer that is gone and
+            had another is a predecessor, and is ignored: other programs open a stream of the same
+            name without replacing the file.
     """
 
     file: Path
-    since_ns: int = 0
+    contact: str = ""
 
     def write(self, state: str, *, checksums: Mapping[str, int] | None = None) -> None:
         """Record "open", "closed" or "abandoned", with the checksums of any closed files.
@@ -69,10 +73,14 @@ class WriterStatusFile:
         overwrite its successor's state.
         """
         mine = {"pid": os.getpid(), "born": start_time(os.getpid()), "host": machine_id()}
-        known = self._facts()
+        known = self._stored()
         if state != "open" and any(known.get(k, v) != v for k, v in mine.items()):
             return
         facts = {"state": state, **mine, "adios2": adios_version(), "checksums": checksums or {}}
+        contact_file = self.file.with_suffix(".sst")  # the engine removes it when it closes
+        contact = contact_text(contact_file) if state == "open" else known.get("contact")
+        if contact:
+            facts["contact"] = contact
         new = self.file.with_name(f"{self.file.name}.{os.getpid()}")
         new.write_text(json.dumps(facts))
         new.replace(self.file)
@@ -111,25 +119,36 @@ class WriterStatusFile:
         """Return the writer's ADIOS2 version, or "" if unknown."""
         return str(self._facts().get("adios2", ""))
 
-    def _facts(self) -> dict[str, Any]:
+    def _stored(self) -> dict[str, Any]:
         try:
-            with self.file.open() as opened:
-                facts, written_ns = json.load(opened), os.fstat(opened.fileno()).st_mtime_ns
+            facts = json.loads(self.file.read_text())
         except (OSError, ValueError):
             return {}
-        if not isinstance(facts, dict):
-            return {}
+        return facts if isinstance(facts, dict) else {}
+
+    def _facts(self) -> dict[str, Any]:
+        facts = self._stored()
+        is_of_another = self.contact not in ("", facts.get("contact"))
         gone = (WriterState.CLOSED, WriterState.LOST)
-        return {} if written_ns < self.since_ns and _writer_state(facts) in gone else facts
+        return {} if is_of_another and _writer_state(facts) in gone else facts
+
+
+def contact_text(file: Path) -> str:
+    """Return the text of an SST contact file, which differs for each writer, or "" without one."""
+    try:
+        with file.open("rb") as opened:
+            return opened.read(MAX_CONTACT_BYTES).decode("ascii", "replace")
+    except OSError:
+        return ""
 
 
 def _written_at(file: Path) -> float:
-    """Return a file's mtime, or -inf for folders and missing files."""
+    """Return when a file was last written at the latest, or -inf for folders and missing files."""
     try:
         about = file.stat()
     except OSError:
         return -math.inf
-    return about.st_mtime if stat.S_ISREG(about.st_mode) else -math.inf
+    return written_by_s(about.st_mtime_ns) if stat.S_ISREG(about.st_mode) else -math.inf
 
 
 def _writer_state(facts: Mapping[str, Any]) -> WriterState:
@@ -221,7 +240,7 @@ class ReaderRegistry:
     _readers: list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]] = field(
         default_factory=list, init=False
     )
-    _changed_ns: int | None = field(default=None, init=False)  # folder mtime at the last scan
+    _watch: ChangeWatch = field(default_factory=ChangeWatch, init=False)
 
     def opened(self, expected: int) -> None:
         """Check whether all `expected` initial readers have status files."""
@@ -235,18 +254,32 @@ class ReaderRegistry:
         """Return whether a reader is waiting to be admitted."""
         return self.known and self._any(ReaderPhase.COMING)
 
+    def await_reader(self, admit: Callable[[], None], *, waits: Callable[[], bool]) -> float:
+        """Block until a reader is connected or `waits` is false, and return the seconds.
+
+        `admit` is called while a reader is waiting to be admitted.
+        """
+        began = time.monotonic()
+        admitted_at = -ADMIT_S
+        backoff = Backoff(POLL_S)
+        while waits() and not self.inside():
+            if time.monotonic() - admitted_at > ADMIT_S and self.coming():
+                admit()
+                admitted_at = time.monotonic()
+                backoff.reset()
+            time.sleep(backoff.next_s())
+        return time.monotonic() - began
+
     def _any(self, phase: ReaderPhase) -> bool:
         return any(found is phase and reader.lives() for found, reader in self._scan())
 
     def _scan(self) -> list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
         folder = self.stream + FOLDER
         try:
-            changed_ns = os.stat(folder).st_mtime_ns
+            about = os.stat(folder)
         except OSError:
             return []
-        if changed_ns != self._changed_ns:
-            # Do not cache a recent mtime: a file added within the same tick would be missed.
-            self._changed_ns = changed_ns if time.time_ns() - changed_ns > TICK_NS else None
+        if self._watch.may_have_changed(((about.st_size, about.st_mtime_ns),)):
             self._readers = list(_read_status_files(Path(folder)))
         return self._readers
 

@@ -43,8 +43,6 @@ from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
 OK = bindings.StepStatus.OK
-POLL_S = 0.02  # polling interval while waiting for a reader
-ADMIT_S = 0.2  # interval between empty steps that admit readers
 NOTHING = GlobalArray(dtype=np.dtype(np.uint8), shape=(1,), blocks=(((0,), np.zeros(1, np.uint8)),))
 
 
@@ -136,7 +134,7 @@ class AdiosWriter(WriterContext):
                 self._status_file.write("abandoned")  # frees the name
             self._forget()
             raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
-        # Only now does a file's folder exist. A stream's status must be newer than its contact.
+        # Only now does a file's folder exist, or the contact that a stream's status names.
         self._status_file.write("open")
         if not self._is_file:
             self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
@@ -244,14 +242,9 @@ class AdiosWriter(WriterContext):
 
     def _await_reader(self) -> None:
         """Block until a reader is connected, if configured to, admitting any that arrive."""
-        began = time.monotonic()
-        admitted_at = -ADMIT_S
-        while self._waits_for_reader and not self._readers.inside():
-            if self._readers.coming() and time.monotonic() - admitted_at > ADMIT_S:
-                self.admit_readers()
-                admitted_at = time.monotonic()
-            time.sleep(POLL_S)
-        self._stats["no_reader_s"] += time.monotonic() - began
+        self._stats["no_reader_s"] += self._readers.await_reader(
+            self.admit_readers, waits=lambda: self._waits_for_reader
+        )
 
     def admit_readers(self) -> None:
         """Publish an empty step to admit waiting readers.

@@ -29,8 +29,6 @@ from workflow.types import Frame, Missed, Series
 log = logging.getLogger(__name__)
 
 CHECK_S = 0.1  # interval between checks of the writer process while blocked
-POLL_S = 0.02  # polling interval while waiting for a reader
-ADMIT_S = 0.2  # interval between empty steps that admit readers
 IN_ENGINE = 3  # maximum iterations in the engine: one being read, one queued, one being put
 
 
@@ -217,16 +215,11 @@ class QueuedWriter(WriterContext):
 
     def _seek_reader(self) -> None:
         """Wait for a reader, admitting any that arrive, unless `on_no_reader` is "drop"."""
-        began = time.monotonic()
-        admitted_at = -ADMIT_S
-        while self._waits_for_reader and not self._readers.inside():
-            if self._readers.coming() and time.monotonic() - admitted_at > ADMIT_S:
-                self._writer.admit_readers()
-                admitted_at = time.monotonic()
-            time.sleep(POLL_S)
-            if self._error is not None:
-                raise self._error
-        self._stats["no_reader_s"] += time.monotonic() - began
+        self._stats["no_reader_s"] += self._readers.await_reader(
+            self._writer.admit_readers, waits=lambda: self._waits_for_reader and self._error is None
+        )
+        if self._error is not None:
+            raise self._error
 
     def _publish(self, entry: _Entry) -> None:
         buffer = entry.buffer
