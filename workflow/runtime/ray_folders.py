@@ -11,6 +11,7 @@ import os
 import secrets
 import shutil
 import socket
+import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +22,9 @@ from workflow.errors import MachineLimit
 
 log = logging.getLogger(__name__)
 
-MAX_TEMP_PATH = 31  # Ray's socket paths below this folder must fit into 107 bytes
+MAX_TEMP_PATH = 29  # Ray's socket paths below this folder must fit into 107 bytes
 SHORT, MEMORY = Path("/tmp"), Path("/dev/shm")
+INNER = "r"  # Ray opens its folder to all users, so it gets this one inside a private one
 PROBE_BYTES = 2**16
 FULL_SHARE = 0.95  # of a disk, above which Ray refuses objects that do not fit into its store
 EARLY_SHARE = 0.01  # by which the run ends earlier, so that no frame is refused
@@ -41,6 +43,21 @@ def temp_base() -> Path:
     """
     chosen = _chosen("RAY_TMPDIR", "TMPDIR")
     return _writable(chosen if len(os.fsencode(chosen)) <= MAX_TEMP_PATH else SHORT)
+
+
+def new_node_folder() -> Path:
+    """Return a folder for a node's sockets and logs, inside a new private one."""
+    return Path(tempfile.mkdtemp(prefix="ray", dir=temp_base())) / INNER
+
+
+def local_folder() -> Path:
+    """Like `new_node_folder`, but the same for all of a user's local runs, whose logs it keeps."""
+    private = temp_base() / f"ray{os.getuid():08x}"
+    with suppress(FileExistsError):
+        private.mkdir(mode=0o700)
+    about = private.lstat()
+    is_own = stat.S_ISDIR(about.st_mode) and about.st_uid == os.getuid()
+    return private / INNER if is_own and not about.st_mode & 0o077 else new_node_folder()
 
 
 def make_spill_link() -> Path:

@@ -15,7 +15,6 @@ import shutil
 import signal
 import socket
 import sys
-import tempfile
 from contextlib import suppress
 
 from workflow.errors import BillowError
@@ -54,14 +53,14 @@ def main() -> None:
         if not (head := sys.stdin.readline().strip()):
             return  # the head did not start
         peer = head.rpartition(":")[0]
-    folder = ""
+    folder = None
     try:
-        folder = tempfile.mkdtemp(prefix="ray", dir=ray_folders.temp_base())
+        folder = ray_folders.new_node_folder()
         with owning_descendants():
             address, alive = ray_start.start_node(
                 head=head,
                 address=node_address(peer=peer, interface=options.interface),
-                folder=folder,
+                folder=str(folder),
                 object_store_mb=store_mb,
                 labels={ROLE: role},
                 stopping=_input_closed,
@@ -76,7 +75,8 @@ def main() -> None:
     except Exception as e:  # Ray raises many kinds
         _report(node=name, event="error", why=str(e) if isinstance(e, BillowError) else repr(e))
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        if folder is not None:
+            shutil.rmtree(folder.parent, ignore_errors=True)
         ray_start.clean_up()
     os._exit(0)  # Ray's destructors would wait for the head
 

@@ -84,7 +84,7 @@ def start_ray(
         address="local",
         job_config=guards.DriverSearchPath(),
         _node_ip_address=LOOPBACK,
-        _temp_dir=str(ray_folders.temp_base() / "ray"),
+        _temp_dir=str(ray_folders.local_folder()),
         object_spilling_directory=_spill_directory(),
         include_dashboard=False,
         object_store_memory=object_store_mb * 2**20,
@@ -149,7 +149,7 @@ def start_node(
     Args:
         head: Address of the head to join, or None to start one.
         address: This node's IP address.
-        folder: A private folder for sockets and logs.
+        folder: For sockets and logs; see `ray_folders.new_node_folder`.
         object_store_mb: Size of the object store in MiB.
         labels: Ray labels of the node.
         stopping: Whether to give up the start, by raising StopWaiting.

@@ -5,9 +5,10 @@ from __future__ import annotations
 import ast
 import hashlib
 import logging
+import os
 import re
 import sys
-import sysconfig
+from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.plugins import SHIPPED, with_module_name
+from workflow.state.libraries import editable_project, import_root, is_installed
 from workflow.utils import saved_objects
 
 log = logging.getLogger(__name__)
@@ -23,7 +25,7 @@ KEY = "code"  # of checkpoint.json and of an export's header
 FOLDER = "code"  # in a run folder
 OWN = {*SHIPPED, "billow", "benchmarks"}
 REFERENCE = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_][\w.]*")
-LIBRARIES = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
+MAX_FILES = 200  # that are recorded, the nearest to the plug-ins first
 
 
 def references(value: Any) -> Iterator[str]:
@@ -36,17 +38,23 @@ def references(value: Any) -> Iterator[str]:
 
 
 def user_files(specs: Any) -> dict[str, Path]:
-    """Return the files, by module, of the user's plug-ins and of what they import."""
-    waiting = [use.partition(":")[0] for use in references(specs)]
+    """Return the files, by module, of the user's plug-ins and of what they import.
+
+    An editable installation is the user's if it holds a plug-in, and is a library otherwise.
+    """
+    named = [use.partition(":")[0] for use in references(specs)]
     for use in filter(saved_objects.is_saved, references(specs)):
-        waiting += saved_objects.modules_of(use) - {saved_objects.PACKAGE}
+        named += sorted(saved_objects.modules_of(use) - {saved_objects.PACKAGE})
+    homes = [*filter(None, map(_file_of, named))]
+    waiting = deque(named)
     found: dict[str, Path] = {}
-    while waiting:
-        name = waiting.pop()
+    while waiting and len(found) < MAX_FILES:
+        name = waiting.popleft()
         if name in found or (file := _file_of(name)) is None:
             continue
-        found[name] = file
-        waiting += _imports(name, file)
+        if file in homes or editable_project(file) in (None, *map(editable_project, homes)):
+            found[name] = file
+            waiting += _imports(name, file)
     return found
 
 
@@ -70,17 +78,16 @@ def _locate(module: str) -> tuple[str | None, Any]:
         known = getattr(sys.modules[module], "__dict__", {})
         return known.get("__file__"), known.get("__path__", ())
     parent, _, name = module.rpartition(".")
-    spec = PathFinder.find_spec(name, [*_locate(parent)[1]] if parent else sys.path)
+    spec = PathFinder.find_spec(name, [*_locate(parent)[1]] if parent else [*sys.path, os.getcwd()])
     return (spec.origin, spec.submodule_search_locations or ()) if spec else (None, ())
 
 
 def _file_of(module: str) -> Path | None:
     """Return the source of a module, unless it is installed or Billow's."""
-    name = _locate(module)[0] or ""
-    file = Path(name)
-    is_installed = name.startswith(LIBRARIES) or {"site-packages", "dist-packages"} & {*file.parts}
-    is_users = module.partition(".")[0] not in OWN and not is_installed
-    return file if is_users and file.suffix == ".py" and file.is_file() else None
+    file = Path(_locate(module)[0] or "")
+    if module.partition(".")[0] in OWN or file.suffix != ".py":
+        return None
+    return file if not is_installed(module, file) and file.is_file() else None
 
 
 def describe_code(model: Any, transforms: Any) -> dict[str, dict[str, str]]:
@@ -98,7 +105,7 @@ def copy_code(specs: Any, run: Path) -> None:
     for module, file in user_files(specs).items():
         with suppress(OSError):  # the run does not need them
             content = file.read_bytes()
-            name = Path(*file.parts[-1 - module.count(".") - (file.stem == "__init__") :])
+            name = file.relative_to(import_root(module, file))
             copy = run / FOLDER / name
             if copy.exists() and copy.read_bytes() != content:
                 copy = run / FOLDER / _digest(content) / name
