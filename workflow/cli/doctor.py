@@ -37,18 +37,16 @@ def add_options(command: argparse.ArgumentParser) -> None:
     """Add the command's arguments to its parser."""
     command.add_argument("config", nargs="?", type=Path, help="also try its model on each GPU")
     command.add_argument("--address", help="check every node of this Ray cluster")
-    command.add_argument("--out", type=Path, help="a folder that all nodes must share (default: .)")
+    command.add_argument("--out", type=Path, help="the run folder to stream in (default: .)")
 
 
 def run(options: argparse.Namespace) -> int:
     """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     config = None if options.config is None else read_config(options.config)
     address = options.address or (config.cluster.address if config else None)
-    if address is None:
-        if options.out:
-            raise ConfigError("--out needs --address, as it checks that all nodes share a folder.")
-        return report(config)
     folder = (options.out or Path()).expanduser().resolve()
+    if address is None:
+        return report(config, folder)
     if address.startswith(("http://", "https://")):
         return _report_as_job(address, config, folder)
     return _report_cluster(address, config, folder)
@@ -92,14 +90,14 @@ def host_facts() -> dict[str, Any]:
     }
 
 
-def report(config: Config | None = None) -> int:
+def report(config: Config | None = None, folder: Path = Path()) -> int:
     """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     checks: list[tuple[str, Callable[[], str], bool]] = [
         ("python", lambda: sys.version.split()[0], True),
         ("processors", lambda: f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable", True),
         ("shared memory", self_test.shared_memory, True),
         ("packages", _packages, True),
-        ("SST self-stream", _self_stream, True),
+        ("SST self-stream", partial(_self_stream, folder.absolute()), True),
         ("ray", partial(_ray, config), True),
         ("torch", _torch, True),
         ("communication", communication, False),
@@ -125,9 +123,9 @@ def _packages() -> str:
     return ", ".join(f"{name} {version}" for name, version in versions.items())
 
 
-def _self_stream() -> str:
+def _self_stream(folder: Path) -> str:
     began = time.monotonic()
-    with closing(self_test.ProbeWriter()) as writer:
+    with closing(self_test.ProbeWriter(folder)) as writer:
         self_test.read_stream(writer.contact())
     return f"{self_test.STEPS} outputs from a subprocess in {time.monotonic() - began:.1f} s"
 

@@ -33,12 +33,17 @@ def check_config(config: ConfigLike, *overrides: str) -> RunLength:
     plan, sizes = load_plan(config, *overrides), Sizes()
     outcome = dry_run(plan, sizes)
     print_estimate(plan.config, plan, sizes)
-    length = plan.length
-    if length.samples is None and plan.config.source.contact is None:
-        length = estimate_length(plan.config, plan.chain, SourceSchema(), within_s=COUNT_S)
+    length = expected_length(plan)
     print(sanitise_text("\n".join([*describe_study(plan, length), outcome])), flush=True)
     check_study(plan, length)
     return length
+
+
+def expected_length(plan: Plan) -> RunLength:
+    """Return the length of a run, for which generators may be run for a few seconds."""
+    if plan.length.samples is None and plan.config.source.contact is None:
+        return estimate_length(plan.config, plan.chain, SourceSchema(), within_s=COUNT_S)
+    return plan.length
 
 
 def _recording_of(config: Config) -> RecordingInfo | None:

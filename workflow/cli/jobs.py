@@ -19,6 +19,7 @@ from pathlib import Path
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs.job import Job, JobStatus, read_manifest
 from workflow.jobs.slurm import SlurmJob
+from workflow.process.host import in_container
 from workflow.state.journal import run_file
 from workflow.state.liveness import RunStatus, run_status
 from workflow.state.scale_request import request_learners
@@ -65,14 +66,19 @@ def find_job(folder: Path, address: str | None = None) -> Job | None:
 def print_tunnel(folder: Path) -> None:
     """Print the command that serves the live page from this host through SSH."""
     port = 20000 + zlib.crc32(bytes(folder)) % 10000  # login nodes have many users
-    serve = [sys.executable, "-m", "billow", "watch", str(folder), "--page", f"--port={port}"]
+    watch = ["billow", "watch", str(folder), "--page", f"--port={port}"]
     try:
         host = f"{getpass.getuser()}@{socket.gethostname()}"
     except (KeyError, OSError):  # a container's user may have no name
         host = socket.gethostname()
-    tunnel = shlex.join(["ssh", "-t", "-L", f"{port}:127.0.0.1:{port}", host, shlex.join(serve)])
+    tunnel = ["ssh", "-t", "-L", f"{port}:127.0.0.1:{port}", host]
+    if in_container():  # ssh would not find this Python
+        commands = [tunnel, watch]
+    else:
+        commands = [[*tunnel, shlex.join([sys.executable, "-m", *watch])]]
     print(f"page: run this on your computer, then open http://127.0.0.1:{port}/")
-    print(f"  {tunnel}", flush=True)
+    for words in commands:
+        print(f"  {shlex.join(words)}", flush=True)
 
 
 def follow(job: Job) -> int:

@@ -7,22 +7,29 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from workflow.cli import jobs
 from workflow.config.loader import Config, read_config
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs import slurm
+from workflow.jobs.command_checks import check_commands
 from workflow.jobs.gpu_shares import idle_gpus_warning
 from workflow.jobs.job import Job, read_manifest, write_job, write_manifest
+from workflow.jobs.node_use import describe_nodes, idle_nodes_warning, node_uses
 from workflow.jobs.plugin_files import user_code
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.jobs.submitted_code import record_code
 from workflow.state.journal import run_file
 from workflow.state.run_lock import run_lock
 from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
+
+if TYPE_CHECKING:
+    from workflow.driver.planning.plan import Plan
 
 WHAT = "run a workflow under Slurm or on a Ray cluster"
 EXAMPLES = """examples:
@@ -45,7 +52,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--dry-run", action="store_true", help="only print the job's script")
     command.add_argument("--wait", action="store_true", help="show the output; exit with the job")
     command.add_argument("--doctor", action="store_true", help="check the nodes; do not train")
-    command.add_argument("--no-check", action="store_true", help="do not load plug-ins here")
+    command.add_argument("--no-check", action="store_true", help="do not try plug-ins or commands")
     command.add_argument(
         "--include",
         type=Path,
@@ -88,16 +95,23 @@ def _to_slurm(options: argparse.Namespace, config: Config, folder: Path) -> Job 
     profile = options.profile or os.environ.get("BILLOW_PROFILE")
     settings = load_settings(Path(profile).expanduser() if profile else None, _flags(options))
     script = slurm.batch_script(settings, folder, config.name, doctor=options.doctor)
-    _check(options)
     settings.writer_nodes(config)
-    if not options.doctor and (warning := idle_gpus_warning(settings, config)):
-        print(f"Warning: {warning}", file=sys.stderr)
+    if not options.no_check:
+        with _on_this_host():
+            _warn(check_commands(settings, config, folder))
+    plan = _check(options)
+    if not options.doctor:
+        has_reducers = plan.reducer_ranks if plan else config.nodes["reducer"] > 1
+        uses = node_uses(settings, config, has_reducers=has_reducers)
+        _show(describe_nodes(uses), options)
+        _warn([idle_nodes_warning(uses, config), idle_gpus_warning(settings, config)])
     if options.dry_run:
         print(script, end="")
         return None
     if _finished(options, config, folder):
         return None
     with _job_folder(folder, config, continued=options.continued):
+        record_code(folder, settings, config)
         return slurm.submit(script, folder)
 
 
@@ -142,21 +156,43 @@ def _flags(options: argparse.Namespace) -> dict[str, object]:
     return {name: value for name, value in given.items() if value is not None}
 
 
-def _check(options: argparse.Namespace) -> None:
-    """Find mistakes before the job waits in a queue."""
+def _check(options: argparse.Namespace) -> Plan | None:
+    """Find mistakes in the config before the job waits in a queue, and show the plan."""
     if options.no_check:
-        return
+        return None
+    from workflow.cli.estimate import expected_length
     from workflow.driver.checks.dry_run import dry_run
-    from workflow.driver.checks.study import check_study
+    from workflow.driver.checks.study import check_study, describe_study
     from workflow.driver.launch import load_plan
 
-    try:
-        built = load_plan(options.config, *options.overrides)
-        check_study(built, built.length)
+    with _on_this_host():
+        plan = load_plan(options.config, *options.overrides)
+        length = plan.length
         if options.slurm:  # a Ray job starts at once, and reports its own errors
-            dry_run(built)
+            dry_run(plan)
+            length = expected_length(plan)
+        check_study(plan, length)
+    _show(describe_study(plan, length), options)
+    return plan
+
+
+@contextmanager
+def _on_this_host() -> Iterator[None]:
+    try:
+        yield
     except ConfigError as e:
         raise ConfigError(f"{e}\nIf this applies only to this host, pass --no-check.") from e
+
+
+def _show(lines: Iterable[str], options: argparse.Namespace) -> None:
+    """Print lines, but not into the script that a dry run prints."""
+    for line in lines:
+        print(sanitise_text(line), file=sys.stderr if options.dry_run else sys.stdout, flush=True)
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in filter(None, warnings):
+        print(sanitise_text(f"Warning: {warning}"), file=sys.stderr)
 
 
 def _finished(options: argparse.Namespace, config: Config, folder: Path) -> bool:

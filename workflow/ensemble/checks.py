@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +13,7 @@ from workflow.ensemble.design import Design
 from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
 from workflow.ensemble.steering import build_proposer
 from workflow.errors import ConfigError
+from workflow.process.programs import why_unstartable
 from workflow.streams.files.series import detect_engine, series_exists
 
 CHECKED = 64  # members whose producers are built in advance
@@ -29,8 +29,8 @@ def first_member(config: Config) -> MemberProducer | None:
         build_proposer(ensemble)
     arguments = [*ensemble.launcher, *(ensemble.command or ())]
     command = fill_in(arguments, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
-    if command and shutil.which(command[0]) is None:
-        raise ConfigError(f"source.ensemble: '{command[0]}' was not found or is not executable.")
+    if command and (problem := why_unstartable(command)):
+        raise ConfigError(f"source.ensemble: {problem}")
     _check_files(ensemble.files)
     if template is None:
         return None

@@ -3,6 +3,9 @@
 The first nodes run the simulation. The very first also runs Ray's head and the driver, whose
 subprocess a built-in producer is. All of Ray's nodes are tasks of one job step, because networks
 such as Slingshot connect only the processes of a step.
+
+With a container, this process and all of Billow's run in it. Slurm's commands and those of the user
+run on the hosts.
 """
 
 from __future__ import annotations
@@ -28,8 +31,8 @@ from workflow.errors import ClusterLost
 from workflow.jobs import gpu_shares, slots
 from workflow.jobs.settings import SlurmSettings
 from workflow.jobs.slurm_commands import allocated_nodes, cpus_per_node
+from workflow.process.host import on_host
 from workflow.runtime.memory import replay_budget_mb
-from workflow.runtime.placement import SHARED, SIMULATION
 from workflow.utils import gpus
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON, is_alive, new_ray_credentials
@@ -63,6 +66,7 @@ class Allocation:
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith(LAYOUT)} | {
             **new_ray_credentials(),
             "BILLOW_TOKEN": secrets.token_hex(32),
+            slots.CONTAINER: settings.container or "",
             "SLURM_EXPORT_ENV": "ALL",
             "PYTHONUNBUFFERED": "1",
         }
@@ -78,7 +82,7 @@ class Allocation:
 
     def start_ray(self, stopping: Callable[[], bool]) -> None:
         """Start Ray on every node and wait for all. Raise ClusterLost if one does not join."""
-        role = SIMULATION if self._settings.simulation_nodes else SHARED
+        role = self._settings.writer_role
         words = [*PYTHON, "-m", "workflow.runtime.ray_node", f"--peer={self.nodes[-1]}"]
         words += [f"--object-store-mb={self._config.cluster.object_store_mb}"]
         words += [f"--replay-mb={replay_budget_mb(self._config)}"]
@@ -90,7 +94,8 @@ class Allocation:
         step = [*_srun(self.nodes, len(self.nodes)), *self._request(), "--whole"]
         step += ["--cpu-bind=none", "--mpi=none", "--input=all", "--job-name=ray"]
         step += ["--no-kill", "--kill-on-bad-exit=0", "--wait=0"]
-        words = [*step, *words, f"--first={self.nodes[0]}"]
+        words.append(f"--first={self.nodes[0]}")
+        words = on_host([*step, *self._settings.container_words, *words])
         ray = self._ray = subprocess.Popen(
             words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self.environment, bufsize=0
         )
@@ -119,13 +124,16 @@ class Allocation:
             words = [w.replace("{interface}", interface) for w in shlex.split(settings.simulation)]
             self._simulate(writers, settings.tasks, words)
         elif source.ensemble is not None and writers:
-            launcher = source.ensemble.launcher or self._launcher(source.ensemble)
+            own = source.ensemble.launcher
+            launcher = on_host(own) if own else self._launcher(source.ensemble)
+            if source.producer is not None:
+                launcher += settings.container_words
             return [f"source.ensemble.launcher={json.dumps(launcher)}"]
         elif source.producer is not None and len(writers) > 1:
             with socket.create_server((self._host, 0)) as free:
                 listen = f"{self._host}:{free.getsockname()[1]}"
             join = [*PYTHON, "-m", "billow", "join", listen, f"--wait={START_S}"]
-            self._simulate(writers[1:], len(writers) - 1, join)
+            self._simulate(writers[1:], len(writers) - 1, [*settings.container_words, *join])
             return [f"source.producer.listen={json.dumps(listen)}"]
         return []
 
@@ -193,12 +201,16 @@ class Allocation:
         step = [*_srun(nodes, tasks), f"--cpus-per-task={max(1, self._cpus // ranks)}", *options]
         step += ["--kill-on-bad-exit=1", *self._settings.simulation_option, "--"]
         if count != slots.UNCHANGED:
-            step += [*slots.COMMAND, "enter", "rank", str(ranks), str(count)]
+            step += slots.entering("rank", ranks, count, container=self._settings.container_words)
         step += words
         log.info("Starting the simulation (output: %s): %s", SIMULATION_LOG, shlex.join(step))
         with (self._folder / SIMULATION_LOG).open("ab") as output:
             self.simulation = subprocess.Popen(
-                step, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=self.environment
+                on_host(step),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=self.environment,
             )
 
     def _await(self, names: Sequence[str], hopeless: Callable[[], bool]) -> None:

@@ -3,6 +3,8 @@
 job/manifest.json   format version, scheduler, job ID, and the address of a Ray job server
 job/config.yaml     the config as submitted, with overrides applied
 job/job.sbatch      the Slurm script
+job/with_host.sh    what that script starts a container with
+job/code.json       digests of the user's code at the submission to Slurm
 job/job.log         its output, over all requeues
 job/exit_code       written when a Slurm job ends for good
 job/cancel          asks a Slurm job to stop without a requeue
@@ -21,6 +23,7 @@ from workflow.errors import ConfigError
 VERSION = 1
 MANIFEST, CONFIG = "job/manifest.json", "job/config.yaml"
 SCRIPT, LOG = "job/job.sbatch", "job/job.log"
+WITH_HOST, CODE = "job/with_host.sh", "job/code.json"
 EXIT_CODE, CANCEL = "job/exit_code", "job/cancel"
 
 

@@ -24,6 +24,7 @@ from workflow.config.loader import read_config
 from workflow.errors import (
     BillowError,
     ClusterLost,
+    ConfigError,
     DeliberateLoss,
     DeviceFailed,
     NodeLost,
@@ -34,6 +35,7 @@ from workflow.jobs import slurm
 from workflow.jobs.allocation import SIMULATION_LOG, Allocation
 from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.jobs.submitted_code import changed_code
 from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.liveness import ending_kind, read_summary
@@ -56,6 +58,8 @@ class Supervisor:
     def __init__(self, folder: Path, settings: SlurmSettings, *, doctor: bool) -> None:
         self._folder, self._settings, self._doctor = folder, settings, doctor
         self._config = read_config(folder / CONFIG)
+        if "SLURM_JOB_ID" not in os.environ:
+            raise ConfigError("Slurm's variables are missing. A container must pass them on.")
         self._job = slurm.SlurmJob(os.environ["SLURM_JOB_ID"], folder)
         self._signals: set[int] = set()
         for number in STOPS:
@@ -66,6 +70,11 @@ class Supervisor:
         while not self._stopping():
             with (self._folder / STARTS).open("a") as starts:
                 starts.write(f"{self._position()}\n")
+            if changed := changed_code(self._folder):
+                log.warning(
+                    "Warning: code has changed since the submission, and runs as it is now: %s",
+                    ", ".join(changed),
+                )
             code = self._attempt()
             ended = (read_summary(self._folder) or {}).get("status") == "ended"
             if (

@@ -21,6 +21,7 @@ from workflow.jobs.findings import Finding, results_of
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.ray_executor import RayExecutor, advertise_node_interface
 from workflow.streams.sst.contact import Contact
+from workflow.utils.files import nearest_existing
 
 
 class NodeProbe:
@@ -56,13 +57,15 @@ class NodeProbe:
     def shared_memory(self) -> str:
         return self_test.shared_memory()
 
-    def write(self) -> Contact:
-        self._writer = self_test.ProbeWriter()
+    def write(self, folder: Path) -> Contact:
+        self._writer = self_test.ProbeWriter(folder)
         return self._writer.contact()
 
     def read(self, contact: Contact, host: str) -> str:
         with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
-            self_test.read_stream(Contact(path=f"{folder}/doctor.sst", text=contact.text))
+            if not Path(contact.path).parent.is_dir():  # the check of the run folder reports that
+                contact = Contact(path=f"{folder}/doctor.sst", text=contact.text)
+            self_test.read_stream(contact)
         return f"received {self_test.STEPS} outputs from {host}"
 
     def close(self) -> None:
@@ -109,7 +112,7 @@ def check_nodes(
             yield from findings("plug-ins", everywhere("plugins", modules))
         yield from findings("shared memory", everywhere("shared_memory"))
         try:
-            existing = next(p for p in (folder, *folder.parents) if p.exists())
+            existing = nearest_existing(folder)
             scratch = Path(tempfile.mkdtemp(prefix=".billow-doctor-", dir=existing))
         except OSError as e:
             yield Finding(nodes[0].host, "run folder", False, str(e))
@@ -119,7 +122,7 @@ def check_nodes(
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)
         reads = []
-        for i, (passed, contact) in enumerate(results_of(executor, everywhere("write"))):
+        for i, (passed, contact) in enumerate(results_of(executor, everywhere("write", folder))):
             if passed:
                 reader = probes[(i + 1) % len(probes)]
                 reads.append(executor.call(reader, "read", contact, probes[i].host))

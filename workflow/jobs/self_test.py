@@ -17,8 +17,10 @@ from workflow import streams
 from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError
 from workflow.process.parent_death import PARENT_PID, exit_with_parent
+from workflow.streams.backpressure import Backpressure
 from workflow.streams.sst.contact import Contact, read_contact
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
+from workflow.utils.files import nearest_existing
 from workflow.utils.processes import PYTHON, python_environment
 
 STEPS = 3
@@ -49,10 +51,16 @@ def shared_memory() -> str:
 
 
 class ProbeWriter:
-    """Streams a few iterations from a subprocess, since opening a stream holds the GIL."""
+    """Streams a few iterations from a subprocess, since opening a stream holds the GIL.
 
-    def __init__(self) -> None:
-        self._path = Path(tempfile.mkdtemp(prefix="billow-doctor-")) / "doctor.sst"
+    The stream's files are in the run `folder`, or as near to it as exists, because their file
+    system matters. If that cannot be written, they are in the temporary folder.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        existing = nearest_existing(folder)
+        place = existing if os.access(existing, os.W_OK) else None
+        self._path = Path(tempfile.mkdtemp(prefix=".billow-doctor-", dir=place)) / "doctor.sst"
         environment = python_environment() | {PARENT_PID: str(os.getpid())}
         self._process = subprocess.Popen([*PYTHON, "-m", __name__, self._path], env=environment)
 
@@ -115,7 +123,7 @@ def _write_steps(path: Path) -> None:
         meshes=frozenset({"E"}),
         mesh_position={"E/x": (0.5, 0.0)},
     )
-    writer = streams.open_writer("sst", path, series)
+    writer = streams.open_writer("sst", path, series, pressure=Backpressure())  # as in a run
     for step in range(STEPS):
         writer.put([_doctor_frame(step, unit)])
     writer.close()

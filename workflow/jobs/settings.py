@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,6 +17,7 @@ from workflow.config.section import ConfigSection, Count, CountOrZero, Text
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
 from workflow.plugins import explain, show, suggest_name
+from workflow.runtime.placement import SHARED, SIMULATION
 
 WARNING_S = 120
 TIME = re.compile(r"(?:(\d+)-)?(\d+(?::\d+){0,2})")
@@ -62,7 +65,12 @@ class SlurmSettings(ConfigSection):
     memory: Line | None = Field(None, description="memory per node, such as 64G")
     setup: list[str] = Field([], description="a shell line to run first; repeatable")
     option: list[Option] = Field([], description="an sbatch option such as qos=high; repeatable")
-    python: Line | None = Field(None, description="Python on the nodes (default: this one)")
+    container: Line | None = Field(
+        None, description="a command that wraps Billow's steps, such as apptainer exec billow.sif"
+    )
+    python: Line | None = Field(
+        None, description="Python on the nodes (default: this one, or a container's python3)"
+    )
     interface: Line | None = Field(None, description="network interface (default: automatic)")
     warning: Annotated[int, Field(ge=1, le=65535)] | None = Field(
         None, description="seconds before the time limit to checkpoint and requeue (default: 120)"
@@ -96,11 +104,28 @@ class SlurmSettings(ConfigSection):
             raise ValueError("--simulation-tasks needs --simulation")
         if self.tasks < self.simulation_nodes:
             raise ValueError("--simulation-tasks must be at least --simulation-nodes")
-        try:
-            shlex.split(self.simulation or "")
-        except ValueError as e:
-            raise ValueError(f"--simulation cannot be split into words: {e}") from e
+        for name in ("simulation", "container"):
+            try:
+                shlex.split(getattr(self, name) or "")
+            except ValueError as e:
+                raise ValueError(f"{flag(name)} cannot be split into words: {e}") from e
         return self
+
+    @property
+    def container_words(self) -> list[str]:
+        """What precedes each command that runs Billow on a node."""
+        return shlex.split(self.container or "")
+
+    @property
+    def interpreter(self) -> str:
+        """The job's Python, which is inside any container."""
+        default = "python3" if self.container else sys.executable
+        return os.path.expanduser(self.python or default)
+
+    @property
+    def writer_role(self) -> str:
+        """The role of the nodes on which the simulation runs."""
+        return SIMULATION if self.simulation_nodes else SHARED
 
     @property
     def tasks(self) -> int:

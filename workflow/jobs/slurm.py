@@ -5,19 +5,26 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError
-from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, JobStatus, write_manifest
+from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, WITH_HOST, JobStatus, write_manifest
 from workflow.jobs.settings import LISTS, SlurmSettings, flag
 from workflow.jobs.slurm_commands import command
+from workflow.process import host
+from workflow.utils import gpus
 
 # The settings that `job_main` needs inside the allocation.
 RUNTIME = (
-    "nodes", "interface", "simulation", "simulation_nodes", "simulation_tasks", "simulation_option",
-)  # fmt: skip
+    "nodes",
+    "container",
+    "interface",
+    "simulation",
+    "simulation_nodes",
+    "simulation_tasks",
+    "simulation_option",
+)
 SHARING = {"--cpus-per-task", "--cpus-per-gpu", "--oversubscribe", "--exclusive"}
 FINAL = {
     "BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY",
@@ -27,6 +34,28 @@ FINAL = {
 OVERRIDING = {
     "time": "SBATCH_TIMELIMIT", "mem": "SBATCH_MEM_PER_NODE", "requeue": "SBATCH_NO_REQUEUE",
 }  # fmt: skip
+# Prefixes of the variables that describe a job, and of those among them that a site or user sets.
+OF_A_JOB = (
+    "SLURM_",
+    "SLURMD_",
+    "SRUN_",
+    "PMI_",
+    "PMIX_",
+    gpus.CUDA,
+    gpus.HIP,
+    gpus.ROCR,
+    gpus.ORDINAL,
+)
+PREFERENCES = (
+    "SLURM_CONF",
+    "SLURM_CLUSTERS",
+    "SLURM_JWT",
+    "SLURM_MPI_TYPE",
+    "SLURM_ACCOUNT",
+    "SLURM_HINT",
+    "PMIX_MCA_",
+)
+TEMPORARY = ("TMPDIR", "TMP", "TEMP", "RAY_TMPDIR", "XDG_RUNTIME_DIR")
 
 
 def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bool = False) -> str:
@@ -51,8 +80,10 @@ def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bo
     options += ["--requeue", "--no-kill"]
     if not settings.cpus and SHARING.isdisjoint(o.partition("=")[0] for o in settings.option):
         options.append("--exclusive")
-    python = shlex.quote(os.path.expanduser(settings.python or sys.executable))
-    start = [f"exec {python} -P -m workflow.jobs.job_main", shlex.quote(str(folder))]
+    main = [settings.interpreter, "-P", "-m", "workflow.jobs.job_main"]
+    if settings.container:
+        main = ["bash", str(folder / WITH_HOST), *settings.container_words, *main]
+    start = [f"exec {shlex.join(main)}", shlex.quote(str(folder))]
     for key in RUNTIME:
         value = getattr(settings, key)
         each = value if key in LISTS else [value]
@@ -81,11 +112,26 @@ def _directive(option: str) -> str:
     return f"#SBATCH {name}{equals}{value}"
 
 
+def _of_enclosing_job() -> set[str]:
+    """Return the variables of the job that this process runs in, such as a Jupyter server's.
+
+    A new job would inherit those that it does not set, and srun would take them for options.
+    """
+    job = os.environ.get("SLURM_JOB_ID")
+    if not job:
+        return set()
+    names = {n for n in os.environ if n.startswith(OF_A_JOB) and not n.startswith(PREFERENCES)}
+    # A folder that is named after a job is removed at its end.
+    return names | {n for n in TEMPORARY if job in re.findall(r"\d+", os.environ.get(n, ""))}
+
+
 def submit(script: str, folder: Path) -> SlurmJob:
     """Submit a script. Raise ConfigError with Slurm's reason if it is rejected."""
     (folder / SCRIPT).write_text(script)
+    (folder / WITH_HOST).write_text(host.SCRIPT.read_text())
     names = re.findall(r"^#SBATCH --([\w-]+)", script, re.M)
     unset = frozenset(OVERRIDING.get(n, f"SBATCH_{n.upper().replace('-', '_')}") for n in names)
+    unset |= _of_enclosing_job()
     try:
         output = command("sbatch", "--parsable", str(folder / SCRIPT), unset=unset)
     except ConfigError as e:

@@ -6,6 +6,7 @@ import os
 import subprocess
 
 from workflow.errors import ConfigError
+from workflow.process.host import on_host
 
 FILTERS = ("SQUEUE_", "SINFO_")  # prefixes of the variables with a user's defaults for queries
 
@@ -17,10 +18,17 @@ def command(*words: str, unset: frozenset[str] = frozenset(), retries: int = 3) 
     }
     try:
         done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
+            on_host(words),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            env=environment,
         )
     except OSError as e:
-        raise ConfigError(f"Cannot run {words[0]}: {e.strerror}. Use a Slurm login node.") from e
+        raise ConfigError(
+            f"Cannot run {words[0]}: {e.strerror}. Use a Slurm login node, and start any container "
+            "through with_host.sh; see docs/sites.md."
+        ) from e
     if done.returncode and retries and "timed out" in done.stderr and words[0] != "sbatch":
         return command(*words, unset=unset, retries=retries - 1)  # the controller is busy
     if done.returncode:

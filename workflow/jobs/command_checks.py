@@ -1,0 +1,100 @@
+"""Check the commands of a Slurm job before it waits in the queue."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from workflow.config.loader import Config
+from workflow.errors import ConfigError
+from workflow.jobs.settings import SlurmSettings
+from workflow.jobs.slurm_commands import command
+from workflow.process import host
+from workflow.process.programs import (
+    NO_SHELL,
+    OPERATOR,
+    shell_expansion,
+    shell_operator,
+    why_unstartable,
+)
+from workflow.utils.files import nearest_existing
+
+# Runs in the container. Its arguments are the host's PID namespace, and folders.
+TRIAL = """
+import os, sys
+from workflow.process.host import VARIABLE
+if VARIABLE not in os.environ:
+    sys.exit("It must pass on the environment's variables.")
+if os.readlink("/proc/self/ns/pid") != sys.argv[1]:
+    sys.exit("It must share the host's process IDs.")
+for folder in [os.environ[VARIABLE], *sys.argv[2:]]:
+    if not os.path.isdir(folder):
+        sys.exit(f"It must bind the folder {folder}.")
+"""
+
+
+def check_commands(settings: SlurmSettings, config: Config, folder: Path) -> Iterator[str]:
+    """Yield warnings about a job's commands, and raise ConfigError if one cannot start."""
+    for option, line in {
+        "--simulation": settings.simulation,
+        "--container": settings.container,
+    }.items():
+        if line:
+            yield from _check_line(settings, option, line)
+    if settings.container:
+        yield from _try_container(settings, folder)
+    elif host.in_container() and not settings.python:
+        raise ConfigError("Billow runs in a container here, so the job needs --container too.")
+    else:
+        yield from _check_start(settings, "--python", [settings.interpreter])
+    ensemble = config.source.ensemble
+    for word in (ensemble.command or ()) if ensemble else ():
+        if OPERATOR.fullmatch(word):
+            yield f"source.ensemble.command: '{word}' is shell syntax. {NO_SHELL}"
+
+
+def _check_line(settings: SlurmSettings, option: str, line: str) -> Iterator[str]:
+    words = shlex.split(line)
+    syntax = shell_operator(line) or shell_expansion(line)
+    if syntax:
+        message = f"{option}: '{syntax}' is shell syntax. {NO_SHELL}"
+        if OPERATOR.fullmatch(syntax) and syntax in words:  # and not a part of a formula
+            raise ConfigError(message)
+        yield message
+    if os.path.isfile(words[0]):  # srun also looks in the current folder
+        words[0] = os.path.abspath(words[0])
+    yield from _check_start(settings, option, words)
+
+
+def _check_start(settings: SlurmSettings, option: str, words: list[str]) -> Iterator[str]:
+    if problem := why_unstartable(words):
+        yield _unless_set_up(f"{option}: {problem}", may_be=_may_be_set_up(settings, words[0]))
+
+
+def _may_be_set_up(settings: SlurmSettings, program: str) -> bool:
+    """Return whether the set-up lines, which do not run here, may provide a program."""
+    setup = "\n".join(settings.setup)
+    if not setup or re.search(r"[=$~]", program):
+        return False
+    changes_files = re.search(r"\b(cd|make|cp|ln|tar|sbcast)\b", setup)
+    return "/" not in program or Path(program).name in setup or bool(changes_files)
+
+
+def _unless_set_up(problem: str, *, may_be: bool) -> str:
+    if not may_be:
+        raise ConfigError(problem)
+    return f"{problem} The job will fail unless its set-up lines change that."
+
+
+def _try_container(settings: SlurmSettings, folder: Path) -> Iterator[str]:
+    words = ["/bin/bash", "-c", host.SCRIPT.read_text(), "bash", *settings.container_words]
+    words += [settings.interpreter, "-P", "-c", TRIAL, os.readlink("/proc/self/ns/pid")]
+    try:
+        command(*words, os.getcwd(), str(nearest_existing(folder)))
+    except ConfigError as e:
+        reason = str(e).splitlines()[-1].rstrip(".")
+        problem = f"--container cannot run Billow with '{settings.interpreter}': {reason}."
+        yield _unless_set_up(problem, may_be=bool(settings.setup))
