@@ -1,5 +1,5 @@
 # A KubeRay job. UNTESTED ON KUBERNETES.
-# It needs an image with Billow's `jobs` extra and your plug-ins, and a ReadWriteMany volume claim
+# It needs the image of the Dockerfile beside it, with your plug-ins, and a ReadWriteMany volume claim
 # that holds my.yaml. Restrict access to the pods, and see docs/cluster.md for Ray's outside requests.
 apiVersion: ray.io/v1
 kind: RayJob

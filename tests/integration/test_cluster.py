@@ -14,23 +14,16 @@ import yaml
 import billow
 from tests.support.gpu import with_stand_in
 from tests.support.runs import SMALL, with_numpy_learner
-from tests.support.slurm_site import ADDRESSES, LOCAL, PATH, Site, wait_for
+from tests.support.slurm_site import ADDRESSES, LOCAL, Site, needs_slurm, wait_for
 from workflow.state.journal import read_journal, run_file
 
 ROOT = Path(billow.__file__).parents[1]
 SHIPPED = ROOT / "configs/picongpu-recording.yaml"
 WARPX = os.environ.get("BILLOW_WARPX") or shutil.which("warpx.2d")
-AVAILABLE = os.geteuid() == 0 and shutil.which("slurmctld", path=PATH)
 ENDLESS = ("limits.steps_after_end=1e9", "learners.checkpoint_every=20")
 NODES = ("n1", "n2")
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(
-        not (AVAILABLE or os.environ.get("BILLOW_REQUIRE_SLURM")), reason="needs root and Slurm"
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), needs_slurm]
 
 
 @pytest.fixture
@@ -38,8 +31,6 @@ def site(tmp_path, request):
     """A new cluster, whose working folder has light.yaml: the shipped config without PyTorch."""
     with Site(tmp_path) as made:
         made.boot(getattr(request, "param", None))
-        made.cwd = tmp_path / "work"
-        made.cwd.mkdir()
         light = with_numpy_learner(SHIPPED.read_text())
         (made.cwd / "light.yaml").write_text(light.replace("data/", f"{ROOT}/configs/data/"))
         yield made
@@ -103,6 +94,9 @@ def test_a_shipped_config_is_requeued_and_ends_like_an_unbroken_run(site):
     (driver,) = (p for p in site.processes("n1", "job_main")[0].children() if "run" in p.cmdline())
     wait_for_event(folder, "reduce/update")
     driver.suspend()  # so that it cannot finish before the warning arrives
+    for host in NODES:
+        modes = site.run(host, "sh", "-c", f"stat --format=%a {LOCAL}/tmp/ray*")
+        assert {*modes.split()} == {"700"}
     site.run("login", "scancel", "--batch", "--signal=USR1", job)
     wait_for(lambda: has_pending(driver, signal.SIGUSR1))
     driver.resume()

@@ -2,10 +2,14 @@
 
 Each host has its own name, network, process table and /dev/shm, which also holds its temporary
 files. No namespace has a name, and each host ends when its pipe from this process closes, so
-nothing outlives the tests even if they are killed.
+no process outlives the tests even if they are killed.
+
+As at many real sites, the shared file system keeps times in whole seconds, jobs get memory by the
+CPU, and users submit from inside a job, such as a Jupyter server.
 """
 
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -13,12 +17,16 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
+import pytest
+
+from tests.support.whole_seconds import whole_second_folder
 
 ADDRESSES = {"n1": "10.77.0.1", "n2": "10.77.0.2", "login": "10.77.0.3"}
 PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
 LOCAL = "/dev/shm"
 TIMEOUT_S = 240
 ISOLATE = ("--net", "--uts", "--ipc", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+IN_A_JOB = ("srun", "--quiet", "--partition=jupyter", "--mem=3G", "--cpus-per-task=2")
 BOOT = """
 hostname "$1"
 mount --bind hosts /etc/hosts
@@ -26,6 +34,7 @@ if [ -e /etc/resolv.conf ]; then mount --bind resolv.conf /etc/resolv.conf; fi
 mount -t tmpfs none /dev/shm
 mkdir /dev/shm/tmp /dev/shm/state /dev/shm/spool
 ip link set lo up
+echo "$2" >/proc/sys/kernel/ns_last_pid
 echo up
 cat >/dev/null
 exit
@@ -37,6 +46,7 @@ SlurmUser=root
 AuthInfo=socket={local}/munge.socket,cred_expire=10
 StateSaveLocation={local}/state
 SlurmdSpoolDir={local}/spool
+TmpFS={local}/tmp
 SlurmctldPidFile={local}/slurmctld.pid
 SlurmdPidFile={local}/slurmd.pid
 SlurmctldLogFile={folder}/slurmctld.log
@@ -45,17 +55,24 @@ ProctrackType=proctrack/linuxproc
 MpiDefault=none
 MailProg=/bin/true
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters=CR_CPU_Memory
+DefMemPerCPU=1000
 SlurmdParameters=config_overrides
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 MessageTimeout=30
 ReturnToService=2
 {nodes}
-PartitionName=all Nodes=ALL Default=YES State=UP
+NodeName=login CPUs=2 RealMemory=8000
+PartitionName=all Nodes=n[1-2] Default=YES State=UP
+PartitionName=jupyter Nodes=login State=UP
 """
-PLAIN = "NodeName=n[1-2] CPUs=2 RealMemory=1000"
-WITH_GPUS = "GresTypes=gpu\nNodeName=n[1-2] CPUs=8 RealMemory=1000 Gres=gpu:4"
+PLAIN = "NodeName=n[1-2] CPUs=2 RealMemory=8000"
+WITH_GPUS = "GresTypes=gpu\nNodeName=n[1-2] CPUs=8 RealMemory=8000 Gres=gpu:4"
 GPU_FILES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random")  # Slurm only needs them to exist
+AVAILABLE = os.geteuid() == 0 and shutil.which("slurmctld", path=PATH)
+needs_slurm = pytest.mark.skipif(
+    not (AVAILABLE or os.environ.get("BILLOW_REQUIRE_SLURM")), reason="needs root and Slurm"
+)
 
 
 def wait_for(condition, every_s=0.05):
@@ -73,6 +90,7 @@ class Site(ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder = self.cwd = folder
+        self.command = ("python", "-m", "billow")
         self._inits = {}
         self.environment = {
             **{name: value for name, value in os.environ.items() if name.startswith("OPENBLAS_")},
@@ -102,12 +120,15 @@ class Site(ExitStack):
             "resolv.conf": "nameserver 127.0.0.1\n",
             "slurm.conf": CONFIG.format(folder=self.folder, local=LOCAL, nodes=nodes),
             "gres.conf": "".join(
-                f"Name=gpu File={file} Flags={gpu_flags}\n" for file in GPU_FILES if gpu_flags
+                f"NodeName=n[1-2] Name=gpu File={file} Flags={gpu_flags}\n"
+                for file in GPU_FILES
+                if gpu_flags
             ),
             "munge.key": os.urandom(64).hex(),
         }.items():
             (self.folder / name).write_text(text)
         (self.folder / "munge.key").chmod(0o600)
+        self.cwd = self.enter_context(whole_second_folder(self.folder / "work"))
         self._add_host("switch")
         self._ip("switch", "link add br0 up type bridge")
         for host, address in ADDRESSES.items():
@@ -120,12 +141,13 @@ class Site(ExitStack):
             files = [f"--{kind}-file={LOCAL}/munge.{kind}" for kind in ("pid", "log", "seed")]
             files += [f"--socket={LOCAL}/munge.socket", f"--key-file={self.folder}/munge.key"]
             self.run(host, "munged", "--force", *files)
-        for host in reversed(ADDRESSES):
-            self.run(host, "slurmctld" if host == "login" else "slurmd")
+        self.run("login", "slurmctld")
+        for host in ADDRESSES:
+            self.run(host, "slurmd")
         wait_for(self.idle, 0.5)
 
     def idle(self):
-        return self.run("login", "sinfo", "-hNo%T", code=None).split() == ["idle", "idle"]
+        return self.run("login", "sinfo", "-hNo%T", code=None).split() == ["idle"] * len(ADDRESSES)
 
     def run(self, host, *words, code=0):
         """Run a command, check its exit code unless that is None, and return its output."""
@@ -141,7 +163,8 @@ class Site(ExitStack):
         return done.stdout + done.stderr
 
     def billow(self, *words, host="login", code=0):
-        return self.run(host, "python", "-m", "billow", *words, code=code)
+        session = IN_A_JOB if "--slurm" in words else ()
+        return self.run(host, *session, *self.command, *words, code=code)
 
     def start(self, host, *words):
         """Start a command with pipes for its input and output."""
@@ -189,7 +212,8 @@ class Site(ExitStack):
         subprocess.run([*enter, "ip", *line.split()], env=self.environment, check=True)
 
     def _add_host(self, name):
-        command = ["unshare", *ISOLATE, "bash", "-ec", BOOT, "boot", name]
+        first_pid = 7000 * len(self._inits) + 100  # SST confuses ranks with equal process IDs
+        command = ["unshare", *ISOLATE, "bash", "-ec", BOOT, "boot", name, str(first_pid)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         process = subprocess.Popen(command, cwd=self.folder, env=self.environment, **pipes)
         assert self.enter_context(process).stdout.readline() == b"up\n"
