@@ -44,6 +44,8 @@ learners:
     use: learners.supervised:Supervised
     inputs: [input, positions, edges]
     network: {use: "learners.graph_network:GraphNetwork", channels: 3, history: 0, extra_channels: 9, dimensions: 2}
-  optimizer: {use: "learners.optimizers:Adam", lr: 0.003}
+    loss: {use: "learners.components.losses:RootMeanSquareError"}
+  optimizer: {use: "learners.optimizers:Soap", lr: 0.03}
+  schedule: {use: "learners.torch_optim:InverseSquareRoot"}
 
 limits: {steps_after_end: 1000}
