@@ -47,6 +47,8 @@ learners:
     network: {use: "learners.graph_network:GraphNetwork", channels: 2, extra_channels: 5, dimensions: 2, layers: 5}
     predict_change: true
     noise: 0.01
-  optimizer: {use: "learners.optimizers:Adam", lr: 0.003}
+    loss: {use: "learners.components.losses:RootMeanSquareError"}
+  optimizer: {use: "learners.optimizers:Soap", lr: 0.03}
+  schedule: {use: "learners.torch_optim:InverseSquareRoot"}
 
 limits: {steps_after_end: 500}
