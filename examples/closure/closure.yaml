@@ -12,6 +12,10 @@ limits: {steps_after_end: 1000}
 learners:
   count: 1
   checkpoint_every: 200
-  model: {use: "learners.supervised:Supervised", network: {use: "burgers.py:Closure"}}
-  optimizer: {use: "torch.optim:Adam", lr: 0.01}
-  schedule: {use: "torch.optim.lr_scheduler:OneCycleLR", max_lr: 0.01, total_steps: 3900}
+  model:
+    use: learners.supervised:Supervised
+    network: {use: "burgers.py:Closure"}
+    loss: {use: "learners.components.losses:RootMeanSquareError"}
+  optimizer: {use: "learners.optimizers:Soap", lr: 0.08}
+  schedule: {use: "learners.torch_optim:InverseSquareRoot"}
+  ema: 0.99

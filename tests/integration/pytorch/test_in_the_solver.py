@@ -157,11 +157,10 @@ def test_a_solver_takes_up_each_checkpoint(tmp_path):
 def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     (tmp_path / "log").mkdir()
-    shorter = ("limits.steps_after_end=1300", "learners.schedule.total_steps=2850")
     script = [sys.executable, "burgers.py"]
     with (
         started(tmp_path / "log", "stream", 32, command=script) as solvers,
-        started(tmp_path, "run", "closure.yaml", *shorter, "--out", "run") as training,
+        started(tmp_path, "run", "closure.yaml", "--out", "run") as training,
     ):
         assert training.wait(timeout=700) == 0, training.output()
         assert solvers.wait(timeout=60) == 0, solvers.output()
