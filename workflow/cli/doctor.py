@@ -97,7 +97,7 @@ def report(config: Config | None = None, folder: Path = Path()) -> int:
         ("processors", lambda: f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable", True),
         ("shared memory", self_test.shared_memory, True),
         ("packages", _packages, True),
-        ("SST self-stream", partial(_self_stream, folder.absolute()), True),
+        ("SST self-stream", partial(_self_stream, folder), True),
         ("ray", partial(_ray, config), True),
         ("torch", _torch, True),
         ("communication", communication, False),
@@ -123,9 +123,9 @@ def _packages() -> str:
     return ", ".join(f"{name} {version}" for name, version in versions.items())
 
 
-def _self_stream(folder: Path) -> str:
+def _self_stream(folder: Path = Path()) -> str:
     began = time.monotonic()
-    with closing(self_test.ProbeWriter(folder)) as writer:
+    with closing(self_test.ProbeWriter(folder.absolute())) as writer:
         self_test.read_stream(writer.contact())
     return f"{self_test.STEPS} outputs from a subprocess in {time.monotonic() - began:.1f} s"
 

@@ -19,9 +19,9 @@ from workflow.arrays.digests import digest_of
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.loggers.progress import FOLDER, LoggerProgress
+from workflow.state.file_times import SECOND_NS
 from workflow.state.journal import Journal, encode, run_file
 from workflow.utils.commands import billow_command
-from workflow.utils.file_times import SECOND_NS
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)

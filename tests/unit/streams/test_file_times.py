@@ -11,6 +11,7 @@ import pytest
 from tests.support.sources.array_files import write_hdf5
 from tests.support.whole_seconds import round_file_times
 from tests.unit.streams.test_array_series import Follower
+from workflow.state.file_times import SECOND_NS, ChangeWatch
 from workflow.streams.files.queue import SCAN_S, FileQueue, fingerprint
 from workflow.streams.sst.contact import writer_note_path
 from workflow.streams.sst.presence import (
@@ -20,7 +21,6 @@ from workflow.streams.sst.presence import (
     WriterState,
     WriterStatusFile,
 )
-from workflow.utils.file_times import SECOND_NS, ChangeWatch
 
 SECOND = 1_000_000_000  # a Unix time, long before this host's
 

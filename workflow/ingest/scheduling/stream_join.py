@@ -47,7 +47,7 @@ from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
-from workflow.utils.file_times import SECOND_NS, written_by_s
+from workflow.state.file_times import SECOND_NS, written_by_s
 
 log = logging.getLogger(__name__)
 

@@ -23,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
+from workflow.state.file_times import ChangeWatch, Fingerprint, largest_rounding_s, written_by_s
 from workflow.streams.files import bp as bp_files
 from workflow.streams.files.engines import HDF5_SIGNATURE
 from workflow.streams.files.libraries import openfoam_case
@@ -36,7 +37,6 @@ from workflow.streams.files.series import (
 )
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.utils.backoff import SEARCH_S, Backoff
-from workflow.utils.file_times import ChangeWatch, Fingerprint, largest_rounding_s, written_by_s
 from workflow.utils.files import nearest_existing
 
 SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Literal
 
 from workflow.errors import ConfigError
+from workflow.state.file_times import ChangeWatch
 from workflow.streams.files.names import family_glob, is_glob, names_give_order
 from workflow.streams.files.queue import fingerprint
 from workflow.streams.layouts.formats import MID_WRITE, is_blank, open_store
 from workflow.streams.layouts.outputs import Output, Outputs
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import Store
-from workflow.utils.file_times import ChangeWatch
 
 SAMPLED = 128  # files that show whether the numbers of a long series follow its times
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.state.file_times import ChangeWatch
 from workflow.streams.files.names import is_glob
 from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked, rest_s
 from workflow.streams.layouts.file_order import FileOrder
@@ -19,7 +20,6 @@ from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import FileStore, warn_once
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.readers.step_reader import NextStep, StepReader
-from workflow.utils.file_times import ChangeWatch
 
 MAX_NAMED = 8  # files in a warning
 REOPEN_S = 0.25  # minimum interval between two looks at a growing file

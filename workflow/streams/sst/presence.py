@@ -29,9 +29,9 @@ from typing import Any
 
 import psutil
 
+from workflow.state.file_times import ChangeWatch, written_by_s
 from workflow.streams.sst.routes import writer_port
 from workflow.utils.backoff import Backoff
-from workflow.utils.file_times import ChangeWatch, written_by_s
 from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
