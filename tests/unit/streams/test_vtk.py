@@ -328,6 +328,25 @@ def test_times_that_were_purged_before_they_were_read_are_counted(tmp_path):
         purged.require(3)
 
 
+@pytest.mark.parametrize(
+    ("kept", "listings", "expected"),
+    [
+        (100, [[0], [0, 10, 20, 24]], [10, 20, 24]),
+        (3, [[0, 10, 20], [0, 50, 60, 64]], [30, 40, 50, 60, 64]),
+        (2, [[0, 10, 20], [0, 30, 31]], [30, 31]),
+        (3, [[0, 1, 2], [0, 2, 12, 13]], [12, 13]),
+        (1, [[0, 5], [0, 6], [0, 9]], [7, 8, 9]),
+    ],
+)
+def test_an_uneven_interval_invents_no_purged_time(tmp_path, kept, listings, expected):
+    case = files.write_case(tmp_path)
+    (case / "system/controlDict").write_text(f"purgeWrite {kept};")
+    purged, found = PurgedTimes(case), [-np.inf]
+    for times in listings:
+        found = purged.completed(times, after=found[-1])
+    assert found == expected
+
+
 def test_a_slip_patch_gets_a_warning(tmp_path, caplog):
     case = files.write_case(tmp_path)
     for file in [files.write_time(case, time) for time in (0, 1)]:

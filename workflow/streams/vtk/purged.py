@@ -13,7 +13,7 @@ import numpy as np
 from workflow.errors import DataError
 from workflow.streams.files.libraries import CONTROL_FILE
 
-PURGES = re.compile(rb"(^|;)\s*purgeWrite\s+0*[1-9]", re.M)
+PURGES = re.compile(rb"(^|;)\s*purgeWrite\s+0*([1-9]\d*)", re.M)
 MAX_MISSED = 100_000
 
 
@@ -22,25 +22,28 @@ class PurgedTimes:
 
     def __init__(self, case: Path) -> None:
         self._case = case
-        self._listed: set[float] = set()
-        self._purges = False
+        self._listed: list[float] = []  # without the initial time, which is never deleted
+        self._kept: int | None = None  # the newest so many times are not deleted, if any are
 
     def completed(self, times: Sequence[float], after: float) -> list[float]:
-        """Return the later times, and those that were deleted before they could be listed."""
-        self._purges |= bool(self._listed - {*times})
-        self._listed = {*times}
+        """Return the later times, and those that were deleted before they could be listed.
+
+        The oldest are deleted first, so none is missing between two of the later ones.
+        """
+        if self._kept is None and set(self._listed) - set(times):
+            self._kept = max(1, len(times) - 1)
         with suppress(OSError):
-            self._purges |= bool(PURGES.search((self._case / CONTROL_FILE).read_bytes()))
+            if found := PURGES.search((self._case / CONTROL_FILE).read_bytes()):
+                self._kept = int(found[2])
+        earlier = [time for time in self._listed if time <= after][-2:]
         later = [time for time in times if time > after]
-        if not self._purges or len(times) < 2 or not later:
+        self._listed = sorted({*earlier, *times[1:]})
+        if self._kept is None or len(later) < self._kept or after == -math.inf:
             return later
-        interval = times[-1] - times[-2]
-        completed: list[float] = []
-        for time in later:
-            count = min(round((time - after) / interval), MAX_MISSED) if after > -math.inf else 1
-            completed += np.linspace(after, time, count + 1)[1:-1].tolist() if count > 1 else []
-            completed.append(after := time)
-        return completed
+        # If the interval varies, the longer of its neighbours invents the fewest times.
+        intervals = [*np.diff(earlier), *np.diff(later[:2])]
+        count = min(round((later[0] - after) / max(intervals, default=math.inf)), MAX_MISSED)
+        return [*np.linspace(after, later[0], count + 1)[1:-1].tolist(), *later]
 
     def require(self, time: float) -> None:
         """Raise DataError, always with the same text, if a time has no folder."""
