@@ -327,6 +327,15 @@ class SourceConfig(ConfigSection):
         return {} if self.ensemble is not None else self.secondary_streams
 
     @property
+    def simulation_can_wait(self) -> bool:
+        """Whether a slow run holds up a simulation. Files do not, but the turns of members do."""
+        if self.ensemble is not None:
+            return not self.ensemble.files
+        others = self.secondary_streams.values()
+        has_live = any(one.engine == "sst" or one.contact.endswith(".sst") for one in others)
+        return self.stream.engine == "sst" or has_live
+
+    @property
     def idle_s(self) -> float | None:
         """The idle timeout of readers, or None if they do not wait for further files."""
         return self.idle_timeout_s if self.follow else None

@@ -159,9 +159,9 @@ class DatasetRun(BaseRun):
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         self.training = BatchDelivery(driver, self.feed, self.exchange)
 
-    def _feed(self) -> None:
+    def _feed(self, *, paused: bool = False) -> None:
         pass_on_losses(self.exchange, self.feed)
-        super()._feed()
+        super()._feed(paused=paused)
 
     def _train(self) -> None:
         if self._saved is not None:

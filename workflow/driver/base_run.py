@@ -408,6 +408,8 @@ class BaseRun(ABC):
                     self._feed()
                     if not self._at_step_limit():  # a turn can finish a step without any call
                         self.training.turn()
+                elif not self.checkpointer.awaits_shards():
+                    self._feed(paused=True)
                 self.ingest.turn()
                 self._stop.waiting = False
                 self.meter.turn(waiting=self.training.between_steps())
@@ -454,9 +456,10 @@ class BaseRun(ABC):
     def _supervise(self) -> None:
         """Do the periodic work, which includes `_supervise_source`."""
 
-    def _feed(self) -> None:
+    def _feed(self, *, paused: bool = False) -> None:
+        turn = self.feed.turn_in_pause if paused else self.feed.turn
         try:
-            self.meter.time("feed", partial(self.feed.turn, self.ingest.ready))
+            self.meter.time("feed", partial(turn, self.ingest.ready))
         except Exception:
             self._feed_failed = True  # an iteration may be consumed but not yet in replay
             raise

@@ -195,7 +195,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return bool(self._data.ingest.ready) or not self._data.ingest.over()
 
     def turn(self) -> None:
-        if self._writing is not None and self.best:
+        must_read_on = self._feed.pacing.budget is not None and not self._data.ingest.over()
+        if self._writing is not None and self.best and not must_read_on:
             wait([self._writing], WRITE_S)
         super().turn()
         self._take_replay_early()

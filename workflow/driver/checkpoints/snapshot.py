@@ -113,13 +113,17 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         """Return whether a checkpoint is due and none is in progress; new work must then wait."""
         return self._overdue() and not self._busy()
 
+    def awaits_shards(self) -> bool:
+        """Return whether a checkpoint is taken as soon as the replay shards have no call."""
+        return self.due() and self._can_take()
+
     def turn(self) -> None:
         """Take a due checkpoint once no training step or shard call is pending."""
         if self._writing is not None:
             must_wait = self._inline and self._overdue()
             if must_wait or self._writing.done():
                 self.wait()
-        if not self.due() or not self._can_take():
+        if not self.awaits_shards():
             return
         self._due_at = self._due_at or time.monotonic()
         is_taken = self._feed.snapshot_for(self._data.training.steps) is not None

@@ -182,8 +182,7 @@ class BatchScheduler:
         if self._snapshot is not None and len(self._snapshot.inserted) >= MAX_INSERTED:
             ready = deque()
         if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
-            if not self.pacing.holds(len(ready)):
-                self._insert(ready)
+            self._keep_budget(ready)
             ready = deque()
         due: list[PreparedStep] = []
         while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
@@ -201,6 +200,16 @@ class BatchScheduler:
         self._draw(due)
         if not self._may_wait():
             self._requests.flush()
+
+    def turn_in_pause(self, ready: deque[InFlightIteration]) -> None:
+        """While no step may be drawn, insert the iterations that a stall budget cannot hold."""
+        if self.pacing.budget is not None:
+            self._keep_budget(ready)
+            self._requests.flush()
+
+    def _keep_budget(self, ready: deque[InFlightIteration]) -> None:
+        if not self.pacing.holds(len(ready)):
+            self._insert(ready)
 
     def _new_step(self) -> PreparedStep:
         first = self._batches_made * self.resting

@@ -142,10 +142,8 @@ def make_pacing(config: Config) -> Pacing:
     replay = config.replay
     asked = config.replay.batches_per_sample
     least, most = (asked.min, asked.max) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
-    source = config.source
     budget = None
-    from_files = source.contact is not None and source.stream.engine != "sst"  # no writer waits
-    if replay.stall_budget is not None and not from_files:
+    if replay.stall_budget is not None and config.source.simulation_can_wait:
         budget = StallBudget(replay.stall_budget, queue=config.transforms.prefetch)
         least, most = (least, most) if most else (0.0, least)
     return Pacing(
