@@ -21,6 +21,8 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -30,7 +32,7 @@ from workflow.process import channel
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
 from workflow.streams.layouts.store import slices
-from workflow.streams.openpmd.schema import RANK_TABLE
+from workflow.streams.openpmd.schema import PATCHES, RANK_TABLE
 from workflow.streams.openpmd.step import (
     Span,
     StreamWarnings,
@@ -59,6 +61,7 @@ WRITER_GONE = "Writer failed before returning data"  # SST's error text
 AT_ONCE = (
     256  # requests in flight; SST searches them all for each reply, so 12,000 are 4 times slower
 )
+UNWRITTEN = 2**64 - 1  # marks the entries of a patch table that no rank has written
 AT_ONCE_BYTES = 2**22  # in flight; SST copies them through buffers that should fit the cache
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 
@@ -233,8 +236,10 @@ class EngineStep:
                 blocks = []
             except Exception as e:
                 raise DataError(f"{variable}: its blocks are unreadable: {error_message(e)}") from e
-            self._spans[variable] = [(_shape(b["Start"]), _shape(b["Count"])) for b in blocks]
-            self._writers[variable] = [int(b["WriterID"]) for b in blocks]
+            texts = tuple(map(itemgetter("Start", "Count", "WriterID"), blocks))
+            spans, writers = _parse_blocks(texts)
+            self._spans[variable] = [*spans]
+            self._writers[variable] = [*writers]
         return self._spans[variable]
 
     def writers(self, variable: str) -> list[int]:
@@ -258,7 +263,7 @@ class EngineStep:
             return True
         if name not in self._fully_written:
             shape, blocks = self._variables[name], self.spans(name)
-            self._fully_written[name] = not blocks or is_covered((0,) * len(shape), shape, blocks)
+            self._fully_written[name] = not blocks or _covers(shape, tuple(blocks))
         return self._fully_written[name]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
@@ -271,7 +276,8 @@ class EngineStep:
         # BP4 retries a failed deferred read in every later call, which would end the stream.
         mode = bindings.Mode.Sync if self._engine.Type() == "BP4Reader" else bindings.Mode.Deferred
         arrays = []
-        pending_bytes = 0
+        tables: dict[str, Array] = {}
+        pending = pending_bytes = 0
         try:
             for name, (start, count) in wanted:
                 variable = self._io.InquireVariable(name)
@@ -279,16 +285,21 @@ class EngineStep:
                     raise DataError(f"missing: {name}")
                 if variable.Type() not in DTYPES:
                     raise DataError(f"{name} has the non-numeric type {variable.Type()}")
-                array = self._allocate(name, start, count, variable.Type())
+                if f"/{PATCHES}/" in name and variable.Type() == "uint64_t":
+                    # Each entry is a block, so this is faster than a look at the blocks.
+                    array = tables[name] = np.full(count, UNWRITTEN, np.uint64)
+                else:
+                    array = self._allocate(name, start, count, variable.Type())
                 arrays.append(array)
                 if array.size:  # the engine rejects empty transfers
                     if count:
                         variable.SetSelection((start, count))
                     self._engine.Get(variable, array, mode)
                     pending_bytes += array.nbytes
-                    if len(arrays) % AT_ONCE == 0 or pending_bytes >= AT_ONCE_BYTES:
+                    pending += array.size if name in tables else 1  # a request for each block
+                    if pending >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES:
                         self._engine.PerformGets()
-                        pending_bytes = 0
+                        pending = pending_bytes = 0
             self._engine.PerformGets()
         except DataError:
             self._abandoned += arrays
@@ -302,6 +313,9 @@ class EngineStep:
                 self._compressor = packed[1]
                 return self._fetch_compressed(wanted)
             raise DataError(error_message(e)) from e
+        for name, table in tables.items():
+            if UNWRITTEN in table and not self._is_fully_written(name):
+                raise DataError(f"{name}: some of its elements were never written")
         self.bytes_read += sum(a.nbytes for a in arrays)
         return arrays
 
@@ -339,6 +353,20 @@ class FlattenedEngine:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)
+
+
+@lru_cache(maxsize=16)  # most variables share their blocks, and so do most steps
+def _parse_blocks(
+    blocks: tuple[tuple[str, str, str], ...],
+) -> tuple[tuple[Span, ...], tuple[int, ...]]:
+    """Return the spans and the writers, given the texts of each block's start, count and writer."""
+    spans = tuple((_shape(start), _shape(count)) for start, count, _ in blocks)
+    return spans, tuple(int(writer) for _, _, writer in blocks)
+
+
+@lru_cache(maxsize=16)
+def _covers(shape: tuple[int, ...], blocks: tuple[Span, ...]) -> bool:
+    return is_covered((0,) * len(shape), shape, blocks)
 
 
 def _shape(text: str) -> tuple[int, ...]:

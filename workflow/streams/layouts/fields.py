@@ -189,6 +189,8 @@ class Fields:
         if not blocks or view.info.local or any(_repeats(view, a) for a in self._axes):
             return [((0,) * len(shape), shape)]
         order = [view.spec.axes.index(axis) for axis in self._axes]
+        if order == [*range(len(view.spec.axes))] and not self._reversed:
+            return [*dict.fromkeys(blocks)]  # as they are stored
         spans = ((tuple(s[i] for i in order), tuple(n[i] for i in order)) for s, n in blocks)
         return [self._mirrored(key, span) for span in dict.fromkeys(spans)]
 

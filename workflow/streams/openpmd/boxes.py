@@ -16,8 +16,9 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
-from workflow.streams.openpmd.meshes import Meshes
+from workflow.streams.openpmd.meshes import Lattice, Meshes
 from workflow.streams.openpmd.schema import AXES, OFF_GRID, PATCHES, RANK
+from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import Span
 from workflow.types import Box, Domain
 
@@ -103,19 +104,32 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
     all_counted = bool(parts) and set(contents.species()) <= parts.keys()
     grids = tuple(lattice.domain() for _, lattice in meshes.on_grid())
+    counts = None
+    if all_counted:
+        counts = tuple(sum(n for _, n in own) for own in zip(*parts.values(), strict=True))
     domain = _cached_domain(tuple(spans), axes, grids)
-    boxes = tuple(
+    boxes = _boxes(tuple(spans), domain, tuple(named), counts)
+    return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
+
+
+@lru_cache(maxsize=2)
+def _boxes(
+    spans: tuple[Span, ...],
+    domain: Domain | None,
+    hosts: tuple[str, ...],
+    counts: tuple[int, ...] | None,
+) -> SharedBoxes:
+    return SharedBoxes(
         Box(
             index=i,
             offset=offset,
             extent=extent,
             domain=domain,
-            host=named[i] or None,
-            particles=sum(part[i][1] for part in parts.values()) if all_counted else None,
+            host=hosts[i] or None,
+            particles=None if counts is None else counts[i],
         )
         for i, (offset, extent) in enumerate(spans)
     )
-    return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
 
 
 def find_domain(
@@ -282,10 +296,18 @@ def _of_meshes(meshes: Meshes) -> tuple[list[Span], tuple[str, ...] | None, list
     if (best := next(stored, None)) is None:
         return _rows(contents), None, []
     component, lattice = best
-    lead = len(lattice.modes)
     blocks = contents.step.spans(contents.full(component))
     ranks = contents.step.writers(contents.full(component))
-    spans, writers = [], []
+    return _of_blocks(lattice, tuple(blocks), tuple(ranks))
+
+
+@lru_cache(maxsize=2)
+def _of_blocks(
+    lattice: Lattice, blocks: tuple[Span, ...], ranks: tuple[int, ...]
+) -> tuple[list[Span], tuple[str, ...], list[int]]:
+    lead = len(lattice.modes)
+    spans: list[Span] = []
+    writers: list[int] = []
     for i, (start, count) in enumerate(blocks):
         first_mode = not any(start[:lead])
         if len(start) == len(count) == lead + len(lattice.turn) and all(count) and first_mode:

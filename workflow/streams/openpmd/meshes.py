@@ -15,7 +15,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -308,8 +308,13 @@ def is_partitioned(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...]
         return False
     if axes is not None and lattice.axes != axes[::-1]:
         return False
-    ends = np.add([b.offset for b in boxes], [b.extent for b in boxes])[:, ::-1]
-    return tuple((np.max(ends, axis=0) - lattice.corner).tolist()) == lattice.shape
+    end = _upper_corner(tuple((box.offset, box.extent) for box in boxes))
+    return tuple((end[::-1] - lattice.corner).tolist()) == lattice.shape
+
+
+@lru_cache(maxsize=2)
+def _upper_corner(spans: tuple[Span, ...]) -> Array:
+    return np.asarray(np.sum(spans, axis=1).max(axis=0))
 
 
 def is_per_box(contents: Contents, component: str, boxes: Sequence[Box]) -> bool:

@@ -11,6 +11,7 @@ import logging
 import re
 from collections import deque
 from collections.abc import Collection, Sequence
+from itertools import starmap
 from typing import Any, Protocol
 
 import numpy as np
@@ -247,16 +248,11 @@ def is_covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span
         return True
     inside = _shared(start, count, blocks)
     # Block edges cut the selection into a few regions, each fully covered or not at all.
-    edges = [
-        np.unique([0, size, *(corner[i] for pair in inside for corner in pair)])
-        for i, size in enumerate(count)
-    ]
+    edges = [np.union1d([0, size], inside[..., i]) for i, size in enumerate(count)]
+    places = [np.searchsorted(edge, inside[..., i]).tolist() for i, edge in enumerate(edges)]
     seen = np.zeros([len(edge) - 1 for edge in edges], bool)
-    for low, high in inside:
-        places = [
-            np.searchsorted(edge, (a, b)) for edge, a, b in zip(edges, low, high, strict=True)
-        ]
-        seen[tuple(slice(a, b) for a, b in places)] = True
+    for block in zip(*places, strict=True):
+        seen[tuple(starmap(slice, block))] = True
     return bool(seen.all())
 
 
@@ -274,10 +270,8 @@ def copy_blocks(found: Array, whole: Array, start: Sequence[int], blocks: Sequen
         whole[inside] = found[inside]
 
 
-def _shared(
-    start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]
-) -> list[tuple[Array, Array]]:
-    """Return the corners of each block's nonempty overlap with a selection, relative to it."""
+def _shared(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]) -> Array:
+    """Return the corners (blocks, 2, axes) of the overlaps with a selection, relative to it."""
     corners = np.array(blocks, np.int64).reshape(len(blocks), 2, len(start)).cumsum(axis=1)
     corners = np.clip(corners - start, 0, count)
-    return [(low, high) for low, high in corners[(corners[:, 0] < corners[:, 1]).all(axis=1)]]
+    return np.asarray(corners[(corners[:, 0] < corners[:, 1]).all(axis=1)])
