@@ -100,3 +100,25 @@ def test_each_box_gets_its_own_records(tmp_path, join, prefix, options):
     join(files, stage, tmp_path / "run")
     values = [10 * step + box for step in options.get("steps", STEPS) for box in (0, 1)]
     assert {(value, -value) for value in values} == SEEN
+
+
+@pytest.mark.parametrize("join", [in_a_run, in_an_ensemble, offline])
+@pytest.mark.parametrize("seed", range(3))
+def test_finished_files_may_differ_in_their_order(tmp_path, join, seed):
+    rng = np.random.default_rng(seed)
+    main = rng.permutation(24)[:22].tolist() if seed else range(24)
+    other = rng.permutation(24)[:22].tolist()
+    files = write(tmp_path / "a.bp5", {"a": 1}, main), write(tmp_path / "b.bp5", {"b": -1}, other)
+    stage = {"use": f"{__name__}:pair", "records": ["a", "b"], "outputs": ["input", "target"]}
+    SEEN.clear()
+    join(files, stage, tmp_path / "run")
+    values = [10 * step + box for step in {*main} & {*other} for box in (0, 1)]
+    assert {(value, -value) for value in values} == SEEN
+
+
+def test_followed_files_in_another_order_get_a_warning(tmp_path, caplog):
+    main = write(tmp_path / "a.bp5", {"a": 1}, range(24))
+    other = write(tmp_path / "b.bp5", {"b": -1}, [0, 1, 20, *range(2, 20), 21, 22, 23])
+    stage = {"use": f"{__name__}:pair", "records": ["a", "b"], "outputs": ["input", "target"]}
+    train(with_secondary([main, other]) | {"follow": True}, stage, tmp_path / "run")
+    assert "has iteration 2 after 20" in caplog.text

@@ -13,7 +13,7 @@ from workflow import streams
 from workflow.config.loader import Config
 from workflow.driver.checks.dry_run import Sizes, dry_run
 from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
-from workflow.driver.checks.study import check_study, describe_study
+from workflow.driver.checks.study import check_box_sizes, check_study, describe_study
 from workflow.driver.launch import ConfigLike, load_plan
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.run_length import RunLength, estimate_length
@@ -36,6 +36,7 @@ def check_config(config: ConfigLike, *overrides: str) -> RunLength:
     length = expected_length(plan)
     print(sanitise_text("\n".join([*describe_study(plan, length), outcome])), flush=True)
     check_study(plan, length)
+    check_box_sizes(plan, sizes.read_bytes)
     return length
 
 

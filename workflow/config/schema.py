@@ -69,7 +69,8 @@ class TransformsConfig(ConfigSection):
     )
     boxes_per_actor: Count | None = Field(
         None,
-        description="Maximum number of boxes that an actor reads per output. Unlimited by default.",
+        description="Maximum number of boxes that an actor reads per output. Unlimited by default. "
+        "The boxes [take turns](replay.md#many-ranks).",
     )
     normaliser: PlugIn | None = Field(
         None,

@@ -112,11 +112,13 @@ class ActorFactory:
         for name, wanted in source.joined_streams.items():
             endpoint, make_reader = secondary_reader(source, name)
             node = f"partner-{name}"
+            order = self._plan.reordered.get(name, ())
             arguments = {
                 "name": node,
                 "make_reader": make_reader,
                 "chain": self._plan.chain,
                 "window": wanted.window,
+                "any_order": bool(order),
                 "tiles": self._config.source.tiles,
             }
             start = partial(self._executor.start, node, "partner", SecondaryStreamActor, arguments)
@@ -125,6 +127,7 @@ class ActorFactory:
                     name=name,
                     endpoint=endpoint,
                     window=wanted.window,
+                    places={number: place for place, number in enumerate(order)},
                     start=start,
                     idle_timeout_s=source.stream.idle_timeout_s,
                     open_timeout_s=max(source.stream.open_timeout_s, source.idle_s or 0.0),

@@ -12,6 +12,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
 from workflow.ingest import chain as chains
 from workflow.ingest.actors import packing
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
@@ -67,6 +68,7 @@ def build_ingest(
         check=ContractCheck(plan.chain, plan.contract),
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config),
+        choice=BoxChoice.of(config, plan.chain),
     )
 
 

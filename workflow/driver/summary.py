@@ -65,6 +65,14 @@ def write_summary(run: DataContext) -> dict[str, Any]:
     return summary
 
 
+def _simulation_wait(run: DataContext, measured: float | None) -> dict[str, object] | None:
+    """Prefer what the run's own producer has measured to the readers' bound."""
+    wait = run.meter.simulation_wait()
+    if wait is None or "fraction" not in wait or measured is None or run.config.source.ensemble:
+        return wait
+    return wait | {"fraction": measured, "measured": True}
+
+
 def summarise(run: DataContext) -> dict[str, Any]:
     """Return the summary of a run. Every key is present even if the run failed at the start."""
     _enter_unread(run)
@@ -86,6 +94,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     first_at = training.first_step_at if training else None
     training_s = time.time() - first_at if first_at else 0.0
     producer_s = produced.get("wall_s", 0.0)
+    stalled = produced["blocked_s"] / producer_s if producer_s else None
     state = ingest.status.state if ingest else None
     return {
         "status": run.status,
@@ -120,7 +129,8 @@ def summarise(run: DataContext) -> dict[str, Any]:
         if training and training_s
         else None,
         "bottleneck": run.meter.result(),
-        "producer_stall_fraction": produced["blocked_s"] / producer_s if producer_s else None,
+        "producer_stall_fraction": stalled,
+        "simulation_wait": _simulation_wait(run, stalled),
         "stream_queue": {
             "on_full": run.config.source.stream.on_full if run.plan.producer else None,
             **produced["queue"],

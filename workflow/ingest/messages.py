@@ -17,10 +17,8 @@ classes are neither frozen nor slotted, because either makes them slower to buil
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.arrays.stored import Source
@@ -38,23 +36,6 @@ if TYPE_CHECKING:
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
-DECODED_LAYOUTS = 32  # more than the iterations by which readers can be apart
-
-
-class BoxLayout(tuple[Box, ...]):
-    """Boxes that a receiver decodes only once, however many readers or iterations have them."""
-
-    @cached_property
-    def _encoded(self) -> bytes:
-        return pickle.dumps(tuple(self))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _decode_boxes, (self._encoded,)
-
-
-@lru_cache(DECODED_LAYOUTS)
-def _decode_boxes(encoded: bytes) -> tuple[Box, ...]:
-    return tuple(pickle.loads(encoded))
 
 
 @dataclass(kw_only=True)

@@ -132,7 +132,7 @@ class HeldOutSelector:
 
     def __init__(self, every: int) -> None:
         self.every = every
-        self._seen = 0
+        self.seen = 0
         self.known = Progressions()  # iteration numbers that have been decided
         self._chosen = Progressions()
 
@@ -143,10 +143,10 @@ class HeldOutSelector:
         """
         if member is not None:
             return member.held_out and self.every > 0
-        if iteration not in self.known and is_held_out(self._seen, self.every):
+        if iteration not in self.known and is_held_out(self.seen, self.every):
             self._chosen.add(iteration)
         self.known.add(iteration)
-        self._seen += 1
+        self.seen += 1
         return iteration in self._chosen
 
     def thin(self) -> None:
@@ -161,8 +161,8 @@ class HeldOutSelector:
 
     def state(self, *, ahead: int) -> dict[str, Any]:
         """Return checkpoint state, not counting the last `ahead` iterations, which are reread."""
-        return {"seen": self._seen - ahead, "chosen": sorted(self._chosen)}
+        return {"seen": self.seen - ahead, "chosen": sorted(self._chosen)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        self._seen = state["seen"]
+        self.seen = state["seen"]
         self._chosen = Progressions(state["chosen"])

@@ -88,6 +88,15 @@ class SampleCounter:
             return True
         return False
 
+    def ordinal(self, stamp: Stamp) -> int:
+        """Return that of the next output; see `BoxChoice`."""
+        return self._selector.seen if stamp.member is None else stamp.member.step
+
+    def end_windows(self, stamp: Stamp) -> None:
+        """Let no window continue into the next output."""
+        if self._windows is not None:
+            self._windows.end_tracks(stamp.member)
+
     def _holds_out(self, stamp: Stamp) -> bool:
         every = self._selector.every
         if stamp.member is None or self._is_ensemble:

@@ -22,7 +22,7 @@ from workflow.monitor.run_data import EventTable, RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
-from workflow.monitor.wording import OUTCOMES, counted, is_only_input, outcome_counts
+from workflow.monitor.wording import OUTCOMES, counted, intended_outcome, outcome_counts
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import as_int, number
 from workflow.utils.credentials import hide_in_yaml
@@ -201,7 +201,9 @@ def render_ledger(summary: Mapping[str, Any], noun: str = "frame") -> str:
         rows.append(f'<tr><th>{name}</th><td class="n">{count:,}</td><td>{bar}</td></tr>')
     reasons = ledger.get("reasons")
     why = reasons.items() if isinstance(reasons, dict) else ()
-    listed = [(counted(as_int(n) or 0, noun), text) for text, n in why if not is_only_input(text)]
+    listed = [
+        (counted(as_int(n) or 0, noun), text) for text, n in why if not intended_outcome(text)
+    ]
     return (
         f"<p>{closed}: {produced:,.0f} {noun}s were produced, with these outcomes.</p>"
         f"<table>{''.join(rows)}</table>{_table(listed)}"

@@ -16,13 +16,14 @@ from workflow.averaging.schemes import describe_hardware
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
-from workflow.monitor.wording import OUTCOMES, counted, frame_noun, is_only_input
+from workflow.monitor.wording import OUTCOMES, counted, frame_noun, intended_outcome
 from workflow.scoring.phases import PHASES
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import ACTORS, Event, as_int, number
 from workflow.state.ledger import ByteCounts
+from workflow.state.simulation_wait import describe_wait
 from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
 METRICS = 8  # that are compared with baselines
@@ -174,6 +175,8 @@ class RunStats:
         self.best: dict[str, float] = {}  # "step" and "loss" of the best checkpoint
         self.criterion = HELD_OUT_LOSS  # what that "loss" is
         self.bottleneck = ""
+        self.simulation_wait = ""
+        self.skipped_frames: Counter[str] = Counter()  # those of `dropped` that were not to be read
         self.remaining = TimeRemaining()
         self._iterations = 0  # received
         self._source_length: int | None = None  # iterations
@@ -244,7 +247,9 @@ class RunStats:
             words = f"{self.produced} produced, " + words
         if self.only_inputs:
             words += f", {self.only_inputs.total()} {OUTCOMES['inputs']}"
-        if dropped := self.dropped - self.only_inputs:
+        if self.skipped_frames:
+            words += f", {self.skipped_frames.total()} {OUTCOMES['skipped']}"
+        if dropped := self.dropped - self.only_inputs - self.skipped_frames:
             by = ", ".join(f"{who} {n}" for who, n in dropped.most_common(4))
             words += f", {dropped.total()} dropped (by {by})"
         return words + f", {max(self.lost, settled_lost)} lost"
@@ -305,6 +310,9 @@ class RunStats:
 
     def _run_end(self, event: Event) -> None:
         self._close_loss()
+
+    def _simulation_wait(self, event: Event) -> None:
+        self.simulation_wait = describe_wait(event.get("wait"))
 
     def _bottleneck(self, event: Event) -> None:
         self.bottleneck = describe_bottleneck(event.get("value"), event.get("terms"))
@@ -372,8 +380,9 @@ class RunStats:
         by = sanitise(event.get("by", "?"), 40)
         who = by if by in self.dropped or len(self.dropped) < 50 else "others"
         self.dropped[who] += _count(event)
-        if is_only_input(event.get("why")):
-            self.only_inputs[who] += _count(event)
+        if outcome := intended_outcome(event.get("why")):
+            counts = self.only_inputs if outcome == "inputs" else self.skipped_frames
+            counts[who] += _count(event)
 
     def _frame_lost(self, event: Event) -> None:
         self.lost += 1
@@ -563,6 +572,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/start": RunStats._run_start,
     "run/heartbeat": RunStats._heartbeat,
     "run/end": RunStats._run_end,
+    "run/simulation_wait": RunStats._simulation_wait,
     "run/bottleneck": RunStats._bottleneck,
     "validation/baselines": RunStats._baselines,
     "ensemble/member": RunStats._ensemble_member,

@@ -17,6 +17,7 @@ from workflow.monitor.run_stats import RunStats, numbers, one_line, sanitise
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event, as_int, number
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
+from workflow.state.simulation_wait import describe_wait
 
 COLOURS = {
     "running": "green",
@@ -125,6 +126,8 @@ class LiveView:
         yield "training", tally.training_words()
         if tally.bottleneck:
             yield "bottleneck", tally.bottleneck
+        if wait := describe_wait((summary or {}).get("simulation_wait")) or tally.simulation_wait:
+            yield "simulation", wait
         scaled = tally.loss_scale.at
         yield (
             "loss",

@@ -8,17 +8,19 @@ from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
 from workflow.state.journal import as_int
+from workflow.state.ledger import OVER_LIMIT
 from workflow.windows.tracks import FILLING, HELD_OUT
 
-OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds "inputs"
+OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds the intended drops
     "trained": "trained on",
     "held_out": "held out",
     "inputs": "only inputs",
     "untrained": "never drawn",
     "dropped": "dropped",
     "unread": "not yet read",
-    "before_join": "sent before the run joined",
+    "skipped": "skipped on purpose",
     "lost": "lost",
+    "before_join": "sent before the run joined",
 }
 
 
@@ -32,17 +34,23 @@ def frame_noun(boxes: int) -> str:
     return "frame" if boxes > 1 else "output"
 
 
-def is_only_input(reason: object) -> bool:
-    """Return whether a frame was dropped only because no time window ends at it."""
-    return isinstance(reason, str) and reason.endswith((FILLING, HELD_OUT))
+def intended_outcome(reason: object) -> str:
+    """Return the key in `OUTCOMES` of a frame that was dropped without any fault, or else ""."""
+    if not isinstance(reason, str):
+        return ""
+    if reason.endswith((FILLING, HELD_OUT)):
+        return "inputs"
+    return "skipped" if reason.endswith(OVER_LIMIT) else ""
 
 
 def outcome_counts(ledger: Mapping[str, Any]) -> dict[str, int]:
     """Return the frames of a summary's ledger for each of the `OUTCOMES`, tolerating damage."""
     counts = {name: as_int(ledger.get(name)) or 0 for name in OUTCOMES}
     if isinstance(reasons := ledger.get("reasons"), dict):
-        counts["inputs"] = sum(as_int(n) or 0 for why, n in reasons.items() if is_only_input(why))
-        counts["dropped"] -= counts["inputs"]
+        for why, count in reasons.items():
+            if outcome := intended_outcome(why):
+                counts[outcome] += as_int(count) or 0
+        counts["dropped"] -= counts["inputs"] + counts["skipped"]
     return counts
 
 

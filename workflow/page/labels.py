@@ -201,6 +201,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     ),
     "weights": ("learners", "Honest learners hold the same weights, bit for bit."),
     "bottleneck": ("run", "The stage that limits the run, and how the training time was spent."),
+    "simulation": ("run", "Whether the simulation has had to wait for this run."),
     "checkpoint": ("run", "`billow run --resume` continues from this checkpoint."),
     "best checkpoint": ("learning", "`billow evaluate` and `billow export` use these weights."),
     "remaining": ("run", "Extrapolated from the speed of the last two minutes."),

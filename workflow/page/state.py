@@ -16,7 +16,7 @@ from workflow.monitor.overview import FAULTS, RunOverview
 from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
-from workflow.monitor.wording import OUTCOMES, is_only_input, outcome_counts
+from workflow.monitor.wording import OUTCOMES, intended_outcome, outcome_counts
 from workflow.page import callbacks, fields, members, plasma
 from workflow.page.charts import (
     Chart,
@@ -193,9 +193,11 @@ class PageState:
             "made into samples": tally.samples,
             OUTCOMES["held_out"]: self._held_out,
             OUTCOMES["inputs"]: tally.only_inputs.total(),
-            "dropped": (tally.dropped - tally.only_inputs).total(),
+            "dropped": (tally.dropped - tally.only_inputs - tally.skipped_frames).total(),
             "lost": tally.lost,
         }
+        if tally.skipped_frames:
+            parts[OUTCOMES["skipped"]] = tally.skipped_frames.total()
         made = max(tally.produced, tally.seen, sum(parts.values()))
         parts["in flight"] = made - sum(parts.values())
         return {"made": made, "parts": list(parts.items()), "closed": None}
@@ -314,8 +316,8 @@ class PageState:
     def _reason(self, event: Event) -> tuple[tuple[str, str, str], int]:
         """Return the entry of `_reasons` for boxes that were not used, and their number."""
         what = {"frame/dropped": "dropped", "frame/lost": "lost"}.get(event["event"], "missed")
-        if is_only_input(event.get("why")):
-            what = OUTCOMES["inputs"]
+        if outcome := intended_outcome(event.get("why")):
+            what = OUTCOMES[outcome]
         why = sanitise(event.get("why") or "no reason given").partition(":")[0]
         reason = (what, sanitise(event.get("by") or event["source"], 40), why)
         full = len(self._reasons) >= REASONS and reason not in self._reasons

@@ -53,6 +53,9 @@ LEAST_IN_USE = 2048  # see `Ledger`
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
 UPDATE_LOST = (BoxOutcome.UNTRAINED, "run", "its updates were lost with the learners")
 
+# Stored ledgers and journals identify this reason for a drop by its text.
+OVER_LIMIT = "beyond transforms.boxes_per_actor"
+
 
 @dataclass(frozen=True, kw_only=True)
 class ByteCounts:

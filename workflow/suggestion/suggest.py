@@ -18,6 +18,10 @@ from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
 LR = 0.03  # at the first step
+BOXES = 32  # that are read of an output with over twice as many; replay would draw few of the rest
+PARTICLES_PER_READER = 2**23  # of an output, which a reader holds until it has subsampled them
+MAX_READERS = 8  # each of them gets the metadata of all ranks
+LIMIT = "\n  boxes_per_actor: {}       # per output; the boxes take turns, and `null` reads all"
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
@@ -32,7 +36,7 @@ seed: 1
 {source}  # tiles: {tiles}   # one sample per region, instead of one per box of the writer
 
 transforms:                 # species in this source: {all_species}
-  count: {readers}
+  count: {readers}{limit}
   chain:
     - {{use: "transforms.subsample:Subsample", species: {species}, particles: 256, short: repeat}}
     - {features}
@@ -96,12 +100,15 @@ def _untried_config(source: Inventory, species: str | None) -> str:
     features, groups = _features(species, _changing(source, species) or info.units)
     # Boxes may be empty, so only one sample per populated iteration is certain.
     iterations = sum(map(bool, info.counts))
-    samples = iterations * sum(source.boxes) / len(source.boxes)
+    readers, per_reader = choose_readers(max(source.boxes), max(info.counts))
+    boxes = readers * per_reader or sum(source.boxes) / len(source.boxes)
+    samples = iterations * boxes
     return (TEMPLATE + OPTIMIZER).format(
         source=_source_section(source),
         tiles=json.dumps(dict.fromkeys(source.axes or ("x", "y"), 2)),
         all_species=json.dumps(sorted(totals))[1:-1],
-        readers=min(2, max(source.boxes)),
+        readers=readers,
+        limit=LIMIT.format(per_reader) if per_reader else "",
         species=_quote(species),
         features=features,
         groups=groups,
@@ -112,6 +119,14 @@ def _untried_config(source: Inventory, species: str | None) -> str:
         lr=LR,
         columns=sum(map(len, groups)),
     )
+
+
+def choose_readers(ranks: int, particles: int) -> tuple[int, int]:
+    """Return the number of readers for such outputs, and the boxes of each, or 0 for all."""
+    if ranks <= 2 * BOXES:
+        return min(2, ranks), 0
+    readers = min(MAX_READERS, math.ceil(particles * BOXES / ranks / PARTICLES_PER_READER))
+    return readers, math.ceil(BOXES / readers)
 
 
 def _refuse_fixed_points(path: Path, inferred: InferredLayout) -> None:

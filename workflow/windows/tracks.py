@@ -15,7 +15,7 @@ import numpy as np
 from workflow.arrays import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
-from workflow.types import Array, DropKind, Dropped, FieldSummary, Frame
+from workflow.types import Array, DropKind, Dropped, FieldSummary, Frame, Member
 from workflow.windows.division import (
     MIN_FILL,
     Findings,
@@ -223,6 +223,14 @@ class TimeWindows:
         """Continue no window from the outputs so far."""
         self._tracks = {}
         self._stream = ""  # which also ends the tracks that were removed
+
+    def end_tracks(self, member: Member | None) -> None:
+        """Release a simulation's outputs, but keep its parameters and static fields."""
+        index = -1 if member is None else member.index
+        for place, track in self._tracks.items():
+            if place[0] == index and track[-1].corner:
+                self._tracks[place] = (track[-1]._replace(values=np.empty(0), given=()),)
+                self._interrupt(place)
 
     def _interrupt(self, place: Place) -> None:
         """Keep later windows from spanning a rejected frame, even if no step is known yet."""

@@ -7,7 +7,7 @@ from uuid import uuid4
 import numpy as np
 import pytest
 
-from benchmarks.streaming import scale
+from benchmarks.streaming import rank_writer, scale
 from workflow import streams
 from workflow.streams.openpmd.boxes import find_overlap
 
@@ -35,3 +35,14 @@ def test_an_overlap_is_found_exactly_if_two_boxes_share_a_cell(axes):
         cells = [set(product(*map(range, start, np.add(start, count)))) for start, count in spans]
         pairs = [(a, b) for a, b in combinations(range(5), 2) if cells[a] & cells[b]]
         assert find_overlap(spans) in (pairs or [None])
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+def test_an_unwritten_entry_of_a_patch_table_is_noticed(tmp_path, monkeypatch, caplog, has_gap):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(rank_writer, "PARTICLES", 64)
+    blocks = [*rank_writer._blocks("particles", 8)]
+    monkeypatch.setattr(rank_writer, "_blocks", lambda *_: blocks[: -1 if has_gap else None])
+    rank_writer.main("particles", 8, 2, "BP5")
+    assert streams.describe(tmp_path / rank_writer.FILE).boxes == 8
+    assert ("never written" in caplog.text) == has_gap

@@ -23,13 +23,14 @@ from workflow.monitor.wording import (
     counted,
     explain_metric,
     frame_noun,
-    is_only_input,
+    intended_outcome,
     outcome_counts,
 )
 from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
+from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled
 
@@ -94,6 +95,8 @@ def _training(summary: Summary) -> Rows:
     if bottleneck := summary.get("bottleneck"):
         text += f"; bottleneck: {bottleneck['stage']}"
     yield "training", text
+    if wait := describe_wait(summary.get("simulation_wait")):
+        yield "simulation", spelled(wait)
 
 
 def _validation(summary: Summary) -> Rows:
@@ -146,7 +149,7 @@ def _frame_noun(folder: Path) -> str:
 def _data(summary: Summary, noun: str) -> Rows:
     ledger = summary["ledger"]
     counts = outcome_counts(ledger)
-    reasons = Counter({why: n for why, n in ledger["reasons"].items() if not is_only_input(why)})
+    reasons = Counter({why: n for why, n in ledger["reasons"].items() if not intended_outcome(why)})
     parts = [f"{count} {OUTCOMES[name]}" for name, count in counts.items() if count]
     if not counts["lost"]:
         parts.append("none lost")

@@ -21,6 +21,8 @@ from workflow.windows.steps import POSITIONS
 
 log = logging.getLogger(__name__)
 
+MANY_BOXES = 64
+SMALL_BOX_BYTES = 2**20
 LISTED = 8  # values of a parameter
 TRIED_STEPS = 10_000  # of a schedule; the run itself checks later ones
 
@@ -76,6 +78,17 @@ def check_study(plan: Plan, length: RunLength, *, resumed: bool = False) -> Sche
     running = ScheduleCheck(planned.length, advice)
     running.has_warned = planned.has_warned
     return running
+
+
+def check_box_sizes(plan: Plan, box_bytes: int) -> None:
+    """Warn if a field comes in so many small boxes that the work for each one dominates."""
+    boxes = plan.boxes_read or 0
+    if chains.field_arrays(plan.chain) and boxes >= MANY_BOXES and 0 < box_bytes < SMALL_BOX_BYTES:
+        log.warning(
+            "Each output has %d boxes of %.3g kB, and each box becomes a sample, which is slow. "
+            "Join them with transforms.fields:Assemble, or choose a few large source.tiles.",
+            *(boxes, box_bytes / 1e3),
+        )
 
 
 def _check_lists(ensemble: EnsembleConfig) -> None:

@@ -10,15 +10,22 @@ even if it has the largest share. Inline, they take turns, and the largest share
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from workflow.driver.context import DataContext
+from workflow.driver.monitoring.backlog import BacklogMeter, Clocks
+from workflow.state import simulation_wait
 from workflow.state.bottleneck import EVENT, STAGES
+from workflow.utils.commands import spelled
+
+log = logging.getLogger(__name__)
 
 SLACK = 0.25
+WARN_S = 30.0  # of a backlog that also takes most of an external simulation's time
 EVERY_S = 5.0  # between two journal events
 
 
@@ -40,6 +47,9 @@ class BottleneckMeter:
         self._first: dict[str, float] | None = None  # the counters after the first step
         self._last: dict[str, float] = {}  # and after the latest
         self._steps: int | None = None
+        self._backlog = BacklogMeter()
+        self._outputs = 0
+        self._has_warned = False
         self._sampled: dict[str, float] = dict.fromkeys(
             ("learners", "batches", "upstream", "busy", "open", "full", "polling"), 0.0
         )
@@ -76,14 +86,43 @@ class BottleneckMeter:
             }
             self._first = self._first or self._last
         self._steps = run.training.steps
+        if run.ingest.in_flight.iterations != self._outputs:
+            self._note_output(now)
         if now - self._written_at > EVERY_S:
             self.write()
+            self._warn_of_backlog()
+
+    def _note_output(self, now: float) -> None:
+        ingest = self._run.ingest
+        self._outputs = ingest.in_flight.iterations
+        clocks = Clocks(
+            now=now,
+            full=self._sampled["full"],
+            free=self._sampled["polling" if self._inline else "open"],
+            idle=ingest.in_flight.idle_s / max(1, len(ingest.readers)),
+        )
+        self._backlog.note_output(clocks)
+
+    def _warn_of_backlog(self) -> None:
+        source = self._run.config.source
+        if self._has_warned or source.contact is None or not source.simulation_can_wait:
+            return
+        if self._backlog.behind_s > max(WARN_S, self._backlog.total_s / 2):
+            self._has_warned = True
+            text = simulation_wait.describe_wait(self.simulation_wait())
+            log.warning("The simulation is %s.", spelled(text))
+
+    def simulation_wait(self) -> dict[str, object] | None:
+        """Return the summary's entry of this name, as far as the readers can tell."""
+        return self._backlog.result(self._run.config, inline=self._inline)
 
     def write(self) -> None:
         """Write the result so far to the journal, if there is one."""
         self._written_at = time.monotonic()
         if result := self.result():
             self._run.journal.write(EVENT, value=result["stage"], terms=result["shares"])
+        if wait := self.simulation_wait():
+            self._run.journal.write(simulation_wait.EVENT, wait=wait)
 
     def result(self) -> dict[str, Any] | None:
         """Return the summary's `bottleneck`, or None before the second training step."""

@@ -59,6 +59,7 @@ from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
+from workflow.ingest.box_choice import BoxChoice
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -129,6 +130,7 @@ class Plan:
     code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
     contract: DataContract | None = None  # of the run that is resumed
     rules: int = RULES_VERSION  # under which the run began
+    reordered: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # see `SourceSchema`
     length: RunLength = field(default_factory=RunLength)
     auto_steps: int | None = None  # of a schedule whose length was `auto`
 
@@ -144,10 +146,16 @@ class Plan:
         return getattr(self.sampler, "cut", None)
 
     @property
+    def boxes_read(self) -> int | None:
+        """The number of boxes that are read of an iteration, if known before the start."""
+        choice = BoxChoice.of(self.config, self.chain)
+        return min(self.boxes, choice.count) if self.boxes and choice else self.boxes
+
+    @property
     def shard_capacity(self) -> int:
         """The number of samples that a replay shard is expected to hold when it is full."""
         replay = self.config.replay
-        of_output = math.ceil((self.boxes or 1) / self.config.parts)
+        of_output = math.ceil((self.boxes_read or 1) / self.config.parts)
         of_batch = math.ceil(replay.batch_size * (1 - replay.replay_fraction))
         return replay.reservoir + (replay.recent or max(replay.least_recent, of_output, of_batch))
 
@@ -317,6 +325,7 @@ def _plan(config: Config) -> Plan:
         boxes=boxes,
         records=schema.records,
         iterations=schema.iterations,
+        reordered=schema.reordered,
         moments=pretrained.moments,
         pretrained=pretrained.source,
         code=describe_code(

@@ -25,6 +25,7 @@ from workflow.ensemble.members import MemberProducer
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.partition import shard_of
 from workflow.ingest.sample_count import SampleCounter, without_window_warnings
 from workflow.protocols import Transform
@@ -100,12 +101,19 @@ class _Tally:
         self.samples = 0
         self._config = config
         self._boxes = _box_indices(chain)
+        self._choice = BoxChoice.of(config, chain)
 
     def add(self, output: ListedOutput) -> None:
-        if not self.counter.add(output.stamp, output.records):
-            return
         source, parts = self._config.source, self.pacing.parts
         boxes = self._boxes or range(source.tile_count or output.boxes)
+        if self._choice is not None:
+            ordinal = self.counter.ordinal(output.stamp)
+            if self._choice.begins_turn(len(boxes), ordinal):
+                self.counter.end_windows(output.stamp)
+            places = self._choice.places(len(boxes), ordinal, output.stamp.member)
+            boxes = [boxes[place] for place in places]
+        if not self.counter.add(output.stamp, output.records):
+            return
         self.samples += len(boxes)
         if not self.pacing.warm:
             iteration = output.stamp.iteration

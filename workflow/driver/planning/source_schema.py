@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -44,6 +45,8 @@ class SourceSchema:
     iterations: int | None = None
     file_bytes: int | None = None  # of the largest iteration, if the source consists of files
     outputs: tuple[ListedOutput, ...] = ()  # the first ones in these files
+    # For secondary files in another order than the main ones: the common iterations, in that order.
+    reordered: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
 
 def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
@@ -105,7 +108,15 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
             return schema  # its records are unknown until it is opened
         other = _describe(secondary.contact, own_engine, f"source.secondary_streams.{name}")
         records.update(other.records, other.occasional)
+        order = _common_iterations(other, main)
+        if main.finished and other.finished and order != _common_iterations(main, other):
+            schema = replace(schema, reordered={**schema.reordered, name: order})
     return replace(schema, records=tuple(sorted(records)))
+
+
+def _common_iterations(series: RecordingInfo, other: RecordingInfo) -> tuple[int, ...]:
+    in_other = set(other.iterations)
+    return tuple(number for number in dict.fromkeys(series.iterations) if number in in_other)
 
 
 def _refuse_file(contact: str, where: str) -> None:

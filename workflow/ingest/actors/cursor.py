@@ -14,9 +14,10 @@ from workflow.abilities.source_abilities import member_of
 from workflow.arrays.ranges import Draw
 from workflow.errors import DataError, StreamError
 from workflow.ingest.intervals import OutputIntervals
-from workflow.ingest.messages import BoxLayout, IterationInfo, PollResult
+from workflow.ingest.messages import IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader, Transform
+from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, StreamState
@@ -96,7 +97,7 @@ class StreamCursor:
         self._numbers = Progressions()  # of the iterations seen
         self._repeats: Counter[int] = Counter()  # by iteration number
         self._boxes_seen = 0
-        self._layout: tuple[Sequence[Box], BoxLayout] = (), BoxLayout()  # of the last iteration
+        self._layout: tuple[Sequence[Box], SharedBoxes] = (), SharedBoxes()  # of the last iteration
         self._has_grid: set[bool] = set()  # over the tiled iterations so far
         self._warnings = StreamWarnings("source.tiles")
         self._empty_since: float | None = None  # time.monotonic() of the first fruitless poll
@@ -161,9 +162,9 @@ class StreamCursor:
         position = stats.get("position")
         last_step = int(stats.get("step", -1))
         first_step = max(0, last_step - int(stats.get("empty_steps", 0)))
-        boxes = tuple(arrival.boxes)
+        boxes = arrival.boxes if isinstance(arrival.boxes, tuple) else tuple(arrival.boxes)
         if boxes is not self._layout[0]:
-            self._layout = boxes, BoxLayout(boxes)
+            self._layout = boxes, boxes if isinstance(boxes, SharedBoxes) else SharedBoxes(boxes)
         return IterationInfo(
             number=arrival.iteration,
             time_s=arrival.time_s,

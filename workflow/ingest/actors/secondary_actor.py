@@ -7,6 +7,7 @@ has not reached is held open, or buffered if holding it would block the simulati
 from __future__ import annotations
 
 import dataclasses
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ class SecondaryStreamActor:
         chain: The transforms, which determine the records and boxes to read.
         window: Largest number of buffered iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
+        any_order: Keep each buffered iteration until it is read, however many there are.
     """
 
     def __init__(
@@ -52,10 +54,12 @@ class SecondaryStreamActor:
         chain: Sequence[Transform],
         window: int,
         tiles: Tiles | None = None,
+        any_order: bool = False,
     ) -> None:
         self._cursor = StreamCursor(name, make_reader, tiles, chain)
         self._chain = tuple(chain)
-        self._window = window
+        self._window = sys.maxsize if any_order else window
+        self._any_order = any_order
         self._buffered: dict[int, BufferedIteration] = {}  # in order of arrival
 
     def open(self, stream: str, contact: Contact) -> None:
@@ -114,7 +118,7 @@ class SecondaryStreamActor:
         else:
             copied = self._buffered[iteration]
             matches = match_boxes(wanted, copied.boxes, main_boxes)
-        later = following(list(self._buffered), iteration)
+        later = following(list(self._buffered), iteration, any_order=self._any_order)
         self._buffered = {number: self._buffered[number] for number in later}
         frames = frames_for(wanted, matches, copied, self._cursor.reader.name, iteration)
         packs = [[frames[box.index] for box in own if box.index in frames] for own in assigned]
@@ -159,10 +163,12 @@ def frames_for(
     return frames
 
 
-def following(buffered: list[int], iteration: int) -> list[int]:
-    """Return the buffered iterations that arrived after one; none follow the one held open."""
+def following(buffered: list[int], iteration: int, *, any_order: bool = False) -> list[int]:
+    """Return the buffered iterations that can be needed after one: usually the later arrivals."""
+    if any_order:
+        return [number for number in buffered if number != iteration]
     if iteration not in buffered:
-        return []
+        return []  # it is held open
     return buffered[buffered.index(iteration) + 1 :]
 
 

@@ -36,6 +36,7 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.ingest.actors import packing
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.messages import IterationInfo, Pack, PollResult, ReadResult, TransformResult
 from workflow.ingest.partition import ShardGroups
@@ -83,6 +84,7 @@ class IngestCoordinator:
         check: Holds the iterations to the model's contract.
         has_spectra: Whether samples have radiation, which is summed between two outputs.
         backlog: Whether more small outputs than the prefetch limit may wait for replay.
+        choice: Chooses the boxes to read, if not all are.
 
     Attributes:
         readers: The state of each transform actor, by name.
@@ -113,6 +115,7 @@ class IngestCoordinator:
         check: ContractCheck | None = None,
         has_spectra: bool = False,
         backlog: bool = False,
+        choice: BoxChoice | None = None,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -145,6 +148,7 @@ class IngestCoordinator:
             repeated_arrays=repeated_arrays,
             check=check,
             has_spectra=has_spectra,
+            choice=choice,
         )
         self._leases = Leases(
             self.in_flight,

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from itertools import pairwise, takewhile
+from itertools import islice, pairwise, takewhile
 from operator import attrgetter
 from typing import Any
 
@@ -28,6 +28,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.messages import (
     IterationInfo,
@@ -45,14 +46,13 @@ from workflow.ingest.scheduling.window_jobs import OrderedResult
 from workflow.protocols import Assignment
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
-from workflow.state.ledger import ByteCounts, Ledger
+from workflow.state.ledger import OVER_LIMIT, ByteCounts, Ledger
 from workflow.types import Array, Box, Dropped, Key
 from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
 
 PARTIAL = "the first spectrum after a restart may cover too few steps"
-OVER_LIMIT = "beyond transforms.boxes_per_actor"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 SKIPPED = "the stream skipped it"
 
@@ -99,6 +99,7 @@ class InFlight:
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
         has_spectra: Whether samples have radiation, which is summed between two outputs.
+        choice: Chooses the boxes to read. By default it follows from `transforms` alone.
 
     Attributes:
         groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
@@ -132,12 +133,16 @@ class InFlight:
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
         has_spectra: bool = False,
+        choice: BoxChoice | None = None,
     ) -> None:
         self._ledger = ledger
         self._journal = journal
-        self._assignment = assignment
         self._dealer = assignments.Dealer(assignment)
-        self._boxes_per_actor = transforms.boxes_per_actor
+        if choice is None and transforms.boxes_per_actor:
+            choice = BoxChoice(
+                per_reader=transforms.boxes_per_actor, readers=transforms.count, seed=0
+            )
+        self._choice = choice
         self._prefetch = transforms.prefetch
         servers = partition.ShardGroups.of(shards)
         self.groups = servers if ordered is None else ordered.holders
@@ -167,7 +172,7 @@ class InFlight:
         self.read_s = 0.0
         self.compute_s = 0.0
         self.idle_s = 0.0
-        self._replayed: frozenset[int] = frozenset()  # shown to stateful stages after a resume
+        self._replayed: dict[int, int] = {}  # ordinals of those that stateful stages see again
         self._reset("")
 
     # ------------------------------------------------------------ the stream
@@ -240,7 +245,7 @@ class InFlight:
 
     def allows_leases(self) -> bool:
         """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
-        takes_all_boxes = self._boxes_per_actor is None and not self.joins_streams
+        takes_all_boxes = self._choice is None and not self.joins_streams
         slots_are_known = self._mover is None or self.usual_slots is not None
         return self.begun and takes_all_boxes and slots_are_known and not self._next_is_partial
 
@@ -272,6 +277,7 @@ class InFlight:
     def assign(self, info: IterationInfo, readers: Hosts) -> InFlightIteration:
         """Assign the boxes of a new iteration to readers, and return its record."""
         boxes = info.boxes
+        ordinal = self._next_ordinal() if info.member is None else info.member.step
         iteration = InFlightIteration(
             stream=self.stream,
             number=info.number,
@@ -295,7 +301,9 @@ class InFlight:
         self.records = info.records
         self.newest = info.number
         self._highest = max(self._highest, info.number)
-        self._assign_boxes(iteration, boxes, readers)
+        chosen, iteration.begins_turn = self._choose(info, ordinal)
+        self._assign_boxes(iteration, chosen, readers)
+        self._skip_unassigned(iteration, boxes)
         self._note_deal(iteration, readers)
         if info.usable and not self.joins_streams:
             self._hold_out_or_drop(iteration)
@@ -346,18 +354,36 @@ class InFlight:
         """Decide if an iteration is for validation. Call this once, if it will yield samples."""
         iteration.held_out = self._held_out.choose(iteration.number, iteration.member)
 
+    def _next_ordinal(self) -> int:
+        """Count the usable outputs, or all if a join shows only later which of them are."""
+        return self.earlier + self.iterations if self.joins_streams else self._held_out.seen
+
+    def _choose(self, info: IterationInfo, ordinal: int) -> tuple[Sequence[Box], bool]:
+        """Return the boxes to read, and whether their turn begins with this iteration."""
+        choice = self._choice
+        if choice is None:
+            return info.boxes, False
+        boxes = choice.candidates(info.boxes)
+        places = choice.places(len(boxes), ordinal, info.member)
+        return [boxes[place] for place in places], choice.begins_turn(len(boxes), ordinal)
+
+    def _deal(
+        self, boxes: Sequence[Box], readers: Hosts, number: int
+    ) -> Mapping[str, Sequence[Box]]:
+        by_reader = self._dealer.deal(boxes, readers, iteration=number)
+        return by_reader if self._choice is None else self._choice.levelled(by_reader)
+
     def _assign_boxes(
         self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
     ) -> None:
-        """Add boxes to the readers' assignments; drop those over transforms.boxes_per_actor."""
-        by_reader = self._dealer.deal(boxes, readers, iteration=iteration.number)
-        limit = self._boxes_per_actor
-        for reader, assigned in by_reader.items():
-            earlier = iteration.waiting.get(reader, ())
-            added = assigned if limit is None else assigned[: max(0, limit - len(earlier))]
+        """Add boxes to the readers' assignments."""
+        for reader, added in self._deal(boxes, readers, iteration.number).items():
             if added:
+                earlier = iteration.waiting.get(reader, ())
                 iteration.waiting[reader] = sorted([*earlier, *added], key=attrgetter("index"))
-        if limit is None:
+
+    def _skip_unassigned(self, iteration: InFlightIteration, boxes: Sequence[Box]) -> None:
+        if self._choice is None:
             return
         kept = {box.index for own in iteration.waiting.values() for box in own}
         excess = sorted((box for box in boxes if box.index not in kept), key=attrgetter("index"))
@@ -378,8 +404,8 @@ class InFlight:
             again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
             return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
         # Stateful stages see it again. Its samples are discarded, so they need no shard or moments.
-        by_reader = self._assignment.deal(info.boxes, readers, iteration=info.number)
-        boxes = by_reader.get(reader, ())[: self._boxes_per_actor]
+        chosen, _ = self._choose(info, self._replayed[info.number])
+        boxes = self._deal(chosen, readers, info.number).get(reader, ())
         return TransformRequest(iteration=info.number, boxes=boxes, shards={}, held_out=True)
 
     # ------------------------------------------------------------ results
@@ -677,10 +703,11 @@ class InFlight:
             in_ledger = {key.iteration for key in keys if key.stream == self.stream}
             self._assigned = Progressions(in_ledger.union(position["recent"]))
             self._recent.extend(position["recent"])
-            self._replayed = frozenset(list(self._recent)[-history:] if history else ())
         self.earlier = position["iterations"]
         if "held_out" in position:  # absent from older checkpoints
             self._held_out.load_state(position["held_out"])
+        latest = enumerate(islice(reversed(self._recent), history), 1)
+        self._replayed = {number: max(0, self._next_ordinal() - back) for back, number in latest}
         self.read_s = position["read_s"]
         self.compute_s = position["compute_s"]
 

@@ -10,13 +10,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
-from workflow.ingest.messages import BoxLayout, Pack, TransformRequest, TransformResult
+from workflow.ingest.messages import Pack, TransformRequest, TransformResult
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import SampleTable, boxes_in
 from workflow.ingest.scheduling.mover import Moves
 from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
 from workflow.state.box_sets import BoxSet
 from workflow.state.ledger import ByteCounts
+from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.types import Box, Key, Member
 from workflow.windows.division import Outline
 
@@ -56,6 +57,7 @@ class InFlightIteration:
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it
     member: Member | None = None
+    begins_turn: bool = False  # other boxes are read than of the iteration before
     windowed: OrderedResult | None = None  # once its frames have entered the time windows
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
@@ -80,7 +82,7 @@ class InFlightIteration:
         boxes = self.waiting.get(reader, [])
         return TransformRequest(
             iteration=self.number,
-            boxes=BoxLayout(boxes),
+            boxes=SharedBoxes(boxes),
             shards=self.shards,
             groups=groups.groups_for((box.index for box in boxes), self.shards) or [0],
             held_out=bool(self.held_out),
@@ -124,6 +126,8 @@ class InFlightIteration:
             outline=Outline.join(self.outlines),
             shards=self.shards,
             held_out=bool(self.held_out),
+            member=self.member,
+            begins_turn=self.begins_turn,
         )
 
     def replace_samples(self, tables: list[SampleTable], packs: list[Pack]) -> None:

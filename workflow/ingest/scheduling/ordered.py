@@ -121,7 +121,8 @@ class OrderedStages:
 
     def _advance(self) -> None:
         while self._waiting:
-            if self._divides and self._divided.offer(self._waiting[0]):
+            may_offer = self._divides and not self._waiting[0].frames.begins_turn
+            if may_offer and self._divided.offer(self._waiting[0]):
                 self._waiting.popleft()
             elif self._divided.recall():
                 self._add_singly(self._waiting.popleft())  # after an error it stays incomplete
@@ -133,6 +134,8 @@ class OrderedStages:
         began = time.monotonic()
         result.before = self.state()
         prepared = result.frames
+        if prepared.begins_turn:
+            self.windows.end_tracks(prepared.member)
         self.windows.held_out = prepared.held_out
         own = SampleResult()
         by_group: dict[int, list[Sample]] = defaultdict(list)

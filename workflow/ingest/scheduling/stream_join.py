@@ -13,7 +13,8 @@ process. No live stream is blocked for the sake of another:
 - A secondary iteration that the main stream has not reached is held open, and buffered once the
   main stream has nothing new. Up to `window` iterations are buffered.
 
-Unread files block no simulation, so a stream of files waits for the other one instead.
+Unread files block no simulation, so a stream of files waits for the other one instead. Finished
+files may differ in their order. What comes early is then buffered until the main stream reaches it.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -42,12 +44,12 @@ from workflow.ingest.scheduling.readers import (
 )
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
+from workflow.state.file_times import SECOND_NS, written_by_s
 from workflow.state.ledger import ByteCounts
 from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
-from workflow.state.file_times import SECOND_NS, written_by_s
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +69,9 @@ class SecondaryStream:
     idle_timeout_s: float = 0.0  # how long it is awaited after the end of a live main stream
     open_timeout_s: float = 0.0  # how long a main stream of files waits for it to appear
     lost_timeout_s: float = 0.0  # and for its next iteration
+    places: Mapping[int, int] = field(default_factory=dict)  # of `SourceSchema.reordered`, if any
+    place: int = -1  # the last of those that its reader has reached
+    given_up: deque[int] = field(default_factory=lambda: deque(maxlen=1000))  # taken to be absent
     node: ActorHandle | None = None
     call: ActorFuture | None = None  # the pending call
     opened: bool = False
@@ -131,6 +136,7 @@ class SecondaryStream:
         self.highest = -1
         self.held = False
         self.buffered.clear()
+        self.given_up.clear()
         self.stalled = False
         self.state = None
         self.warned = False
@@ -231,6 +237,8 @@ class StreamJoin:
                 why = self._unmatched_reason(stream, awaited)
                 if not why:
                     break
+                if self._has_passed(stream, awaited[0]):
+                    stream.given_up.append(awaited[0].number)
                 self._in_flight.drop_unmatched(awaited.pop(0), f"'{stream.name}' {why}")
                 stream.lacking += 1
                 self._warn_unmatched(stream, why)
@@ -276,6 +284,8 @@ class StreamJoin:
 
     def _has_passed(self, stream: SecondaryStream, iteration: InFlightIteration) -> bool:
         """Compare by position if the main stream has the same iteration, or else by number."""
+        if stream.places:
+            return stream.places.get(iteration.number, -1) <= stream.place
         position = self._in_flight.order.first.get(stream.newest)
         if position is None:
             return stream.newest > iteration.number
@@ -373,6 +383,8 @@ class StreamJoin:
             if stream.has(iteration.number):
                 self._read_boxes(stream, iteration)
                 return
+            if stream.places:
+                break  # the choice of validation outputs depends on the order of the matches
         main_is_finished = self._main_is_over and not len(self._in_flight)
         if stream.state is not None or main_is_finished:
             return
@@ -381,7 +393,9 @@ class StreamJoin:
         if keep:
             if not awaited and self._may_hold(stream, main_is_empty=main_is_empty):
                 return
-            stream.buffered = [*stream.buffered, stream.newest][-stream.window :]
+            stream.buffered.append(stream.newest)
+            if not stream.places:
+                del stream.buffered[: -stream.window]
         stream.held = False
         wait_s = SHORT_POLL_S if awaited else POLL_WAIT_S
         main_at = math.inf if self._main_is_over else self._in_flight.newest
@@ -400,6 +414,10 @@ class StreamJoin:
 
     def _holds_future_iteration(self, stream: SecondaryStream) -> bool:
         """Return whether the main stream may still reach the iteration that is held open."""
+        if stream.held and stream.places:
+            pending = self._in_flight.get(stream.newest)
+            is_wanted = pending is not None or self._in_flight.is_new(stream.newest)
+            return is_wanted and stream.newest in stream.places
         if not stream.held or self._main_is_over:
             return False
         later = stream.newest > self._in_flight.newest
@@ -491,7 +509,15 @@ class StreamJoin:
 
     def _advance(self, stream: SecondaryStream, info: IterationInfo) -> None:
         """Record that a secondary reader holds a new iteration."""
+        if info.number in stream.given_up:
+            self._warn_once(
+                f"Secondary stream '{stream.name}' has iteration {info.number} after "
+                f"{stream.highest}, so outputs that it has were dropped. Write both streams in "
+                "one order, or read their finished files without source.follow.",
+                key=f"order {stream.name}",
+            )
         stream.newest = info.number
+        stream.place = max(stream.place, stream.places.get(info.number, -1))
         stream.highest = max(stream.highest, info.number)
         stream.held = True
         stream.awaited_since = time.monotonic()
@@ -517,7 +543,9 @@ class StreamJoin:
     ) -> None:
         if stream.newest == iteration.number:
             stream.held = False
-        stream.buffered = following(stream.buffered, iteration.number)
+        stream.buffered = following(
+            stream.buffered, iteration.number, any_order=bool(stream.places)
+        )
         read = ByteCounts(read=result.read_bytes)
         self._in_flight.outcomes.count_bytes(read, iteration.number, stream.name)
         self._in_flight.read_s += result.read_s
@@ -578,6 +606,7 @@ class StreamJoin:
         stream.call = None
         stream.awaited_since = time.monotonic()
         stream.buffered.clear()
+        stream.place = -1
         self._spawn(stream)
 
     # ------------------------------------------------------------ reporting

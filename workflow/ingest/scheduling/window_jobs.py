@@ -24,7 +24,7 @@ from workflow.runtime.executor import (
     SharedArgument,
     object_exists,
 )
-from workflow.types import Array, Dropped
+from workflow.types import Array, Dropped, Member
 from workflow.windows.division import Outline
 
 
@@ -38,6 +38,8 @@ class PreparedFrames:
         outline: Of all of them, if the readers made one.
         shards: The replay shard of each box, by index.
         held_out: Whether the iteration is for validation.
+        member: Its simulation, in an ensemble.
+        begins_turn: Whether that simulation's windows start anew; see `BoxChoice`.
     """
 
     packs: Sequence[Pack]
@@ -45,6 +47,8 @@ class PreparedFrames:
     outline: Outline | None
     shards: Mapping[int, int]
     held_out: bool
+    member: Member | None = None
+    begins_turn: bool = False
 
 
 @dataclass(eq=False)

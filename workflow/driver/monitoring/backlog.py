@@ -1,0 +1,68 @@
+"""Bound the time for which a run holds up its simulation.
+
+Another program does not report its waits. It can wait only during a backlog, in which the readers
+never run out of outputs. It also computes for a part of that time, so this is an upper bound.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from workflow.config.loader import Config
+
+SLACK = 0.1  # readers that are idle for this share of the time between two outputs keep up
+
+
+class Clocks(NamedTuple):
+    """Running totals of seconds."""
+
+    now: float
+    full: float  # with no room for another output, because of training
+    free: float  # in which the run had no output to work on
+    idle: float  # in which a reader found none
+
+
+class BacklogMeter:
+    """Sums the intervals between outputs in which the run was behind.
+
+    Attributes:
+        total_s: The time from the first output to the latest.
+        behind_s: The part of it with a backlog.
+        full_s: The part of that in which the readers waited for training.
+    """
+
+    def __init__(self) -> None:
+        self._last: Clocks | None = None
+        self.total_s = 0.0
+        self.behind_s = 0.0
+        self.full_s = 0.0
+
+    def note_output(self, clocks: Clocks) -> None:
+        """Record that one or more outputs have arrived."""
+        last = self._last or clocks
+        self._last = clocks
+        took = Clocks(*(now - before for now, before in zip(clocks, last, strict=True)))
+        self.total_s += took.now
+        if min(took.free, took.idle) < SLACK * took.now:
+            self.behind_s += took.now
+            self.full_s += took.full
+
+    def result(self, config: Config, *, inline: bool) -> dict[str, object] | None:
+        """Return the summary's `simulation_wait`, or None if no simulation is known to run."""
+        source = config.source
+        if not source.simulation_can_wait:
+            return {"cause": "files"} if source.follow or source.producer else None
+        if inline and source.producer is not None:
+            return {"cause": "turns"}
+        if not self.total_s:
+            return None
+        # The readers of an ensemble may be busy because they compute its members.
+        behind_s = self.behind_s if source.ensemble is None else self.full_s
+        is_of_training = self.full_s >= behind_s / 2
+        if is_of_training and config.replay.stall_budget is None:
+            cause = "training"
+        elif inline:
+            cause = "inline"
+        else:
+            cause = "budget" if is_of_training else "readers"
+        return {"cause": cause, "fraction": behind_s / self.total_s, "measured": False}

@@ -1,0 +1,103 @@
+"""Choose the boxes that are read if `transforms.boxes_per_actor` does not allow all.
+
+Boxes take turns in a seeded random order, which is drawn again once all have had a turn. A turn
+lasts for several outputs if samples are made of consecutive ones. The choice comes before the
+assignment to readers, so a box's chance does not depend on its host, nor on which readers are up.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from workflow.abilities.transform_abilities import parameter_names, static_records
+from workflow.config.loader import Config
+from workflow.ingest.assignments import Broadcast
+from workflow.ingest.chain import description as chains
+from workflow.protocols import Transform
+from workflow.types import Box, Member
+
+WINDOWS_PER_TURN = 4  # the outputs of the first give no samples
+HISTORIES_PER_TURN = 20  # the samples of the first have a padded history
+
+
+@dataclass(frozen=True, kw_only=True)
+class BoxChoice:
+    """A pure function of an output's `ordinal`, which counts the earlier ones of its simulation.
+
+    Attributes:
+        per_reader: The most boxes that a reader takes while none is missing.
+        readers: Among how many the boxes of an output are divided.
+        seed: That of the run.
+        turn: The number of outputs for which a choice lasts.
+        reads_first: The first output is read whole, as it may have what is written only once.
+        chain: The transforms, which may select boxes themselves.
+    """
+
+    per_reader: int
+    readers: int
+    seed: int
+    turn: int = 1
+    reads_first: bool = False
+    chain: Sequence[Transform] = ()
+
+    @classmethod
+    def of(cls, config: Config, chain: Sequence[Transform]) -> BoxChoice | None:
+        """Return the choice of a run, or None if it reads all boxes."""
+        transforms = config.transforms
+        if transforms.boxes_per_actor is None:
+            return None
+        windows = chains.time_windows(chain)
+        span = 0
+        if windows is not None:
+            span = (max(windows.length, windows.validation_length) - 1) * windows.stride
+        turn = 1 + max(WINDOWS_PER_TURN * span, HISTORIES_PER_TURN * chains.history_length(chain))
+        while math.gcd(turn, config.validation.every) > 1:  # or no held-out window might be whole
+            turn += 1
+        named = transforms.assignment
+        use = named if isinstance(named, str) else named["use"]
+        is_divided = config.source.ensemble is None and not use.endswith(Broadcast.__name__)
+        keeps_values = any(map(static_records, chain)) or bool(parameter_names(chain))
+        return cls(
+            per_reader=transforms.boxes_per_actor,
+            readers=transforms.count if is_divided else 1,
+            seed=config.seed,
+            turn=turn,
+            reads_first=windows is not None and keeps_values,
+            chain=chain,
+        )
+
+    @property
+    def count(self) -> int:
+        """The number of boxes that are chosen."""
+        return self.per_reader * self.readers
+
+    def begins_turn(self, boxes: int, ordinal: int) -> bool:
+        """Return whether an output with so many boxes to choose from gets a new choice."""
+        return boxes > self.count and ordinal > 0 and not ordinal % self.turn
+
+    def places(self, boxes: int, ordinal: int, member: Member | None) -> list[int]:
+        """Return which of so many boxes are read."""
+        if boxes <= self.count or (self.reads_first and not ordinal):
+            return [*range(boxes)]
+        cycle, turn = divmod(ordinal // self.turn, math.ceil(boxes / self.count))
+        rng = np.random.default_rng([self.seed, cycle, member.index if member else 0])
+        places = range(turn * self.count, (turn + 1) * self.count)
+        return [*rng.permutation(boxes).take(places, mode="wrap").tolist()]
+
+    def candidates(self, boxes: Sequence[Box]) -> list[Box]:
+        """Return the boxes that the chain has a use for."""
+        return [box for box in boxes if chains.selects_box(self.chain, box)]
+
+    def levelled(self, assigned: Mapping[str, Sequence[Box]]) -> dict[str, list[Box]]:
+        """Move the boxes beyond a reader's limit to other readers. None is left out."""
+        limit = max(self.per_reader, math.ceil(sum(map(len, assigned.values())) / len(assigned)))
+        kept = {name: [*own[:limit]] for name, own in assigned.items()}
+        excess = [box for own in assigned.values() for box in own[limit:]]
+        for own in kept.values():
+            while excess and len(own) < limit:
+                own.append(excess.pop())
+        return kept
