@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -29,7 +30,8 @@ def first_member(config: Config) -> MemberProducer | None:
         build_proposer(ensemble)
     arguments = [*ensemble.launcher, *(ensemble.command or ())]
     command = fill_in(arguments, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
-    if command and (problem := why_unstartable(command)):
+    is_foreign = command and command[0] != sys.executable  # a job's launcher is in any container
+    if is_foreign and (problem := why_unstartable(command[:1])):
         raise ConfigError(f"source.ensemble: {problem}")
     _check_files(ensemble.files)
     if template is None:

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 from workflow.config.loader import Config
@@ -51,9 +52,13 @@ def check_commands(settings: SlurmSettings, config: Config, folder: Path) -> Ite
     else:
         yield from _check_start(settings, "--python", [settings.interpreter])
     ensemble = config.source.ensemble
-    for word in (ensemble.command or ()) if ensemble else ():
-        if OPERATOR.fullmatch(word):
-            yield f"source.ensemble.command: '{word}' is shell syntax. {NO_SHELL}"
+    if ensemble is None or not ensemble.command:
+        return
+    for word in filter(OPERATOR.fullmatch, ensemble.command):
+        yield f"source.ensemble.command: '{word}' is shell syntax. {NO_SHELL}"
+    start = [*takewhile(lambda word: "{" not in word, ensemble.command)]  # of every member
+    if start and not ensemble.launcher:
+        yield from _check_start(settings, "source.ensemble.command", start)
 
 
 def _check_line(settings: SlurmSettings, option: str, line: str) -> Iterator[str]:

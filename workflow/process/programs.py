@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 from workflow.process.host import on_host
@@ -32,8 +31,6 @@ NO_SHELL = "No shell runs this command. Put it into a script, or write bash -c '
 def why_unstartable(words: list[str]) -> str:
     """Return a sentence on why a command cannot start on this host, or ""."""
     program = words[0]
-    if program == sys.executable and words[1:2] == ["-P"]:
-        return ""  # a launcher of Billow's own, which runs in any container
     if problem := _shell(EXAMINE, program):
         is_shell_code = program in ("cd", "source", ".") or re.search(r"[\s=$~]", program)
         return f"'{program}' {problem}." + (f" {NO_SHELL}" if is_shell_code else "")

@@ -153,3 +153,11 @@ def test_a_program_gets_its_share_outside_the_container(monkeypatch):
     prefix = slots.entering("1", 2, 4, container=["env", "PLACE=container"])
     printed = subprocess.check_output([*prefix, "solver.sh", "a b"], text=True)
     assert printed == f"a b,,6,7\n{max(1, len(os.sched_getaffinity(0)) // 2)}\n"
+
+
+def test_the_command_of_members_is_checked_too():
+    source = 'source={ensemble: {command: [sh, absent.sh, ">", log], members: 2}}'
+    found = check_commands(SlurmSettings(), read_config(Path("my.yaml"), [source]), Path.cwd())
+    assert "'>' is shell syntax" in next(found)
+    with pytest.raises(ConfigError, match=r"script 'absent\.sh' was not found"):
+        next(found)
