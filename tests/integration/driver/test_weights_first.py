@@ -49,7 +49,8 @@ def stopped_run(tmp_path_factory, text):
     place = tmp_path_factory.mktemp("stopped")
     with pytest.MonkeyPatch.context() as patch:
         use_single_steps(patch)  # so that the checkpoints have batches of later steps
-        return run_in(place, "limits.max_steps=8", text=text, inline=True).folder
+        stop = at_step(8, lambda run: run.ask_to_stop())  # a limit would end the reading too
+        return run_in(place, text=text, inline=True, on_turn=stop).folder
 
 
 @pytest.fixture

@@ -189,8 +189,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Return whether a due comparison waits for replay to draw ahead."""
         if self.best is None or self._feed.pacing.most or not self.due():
             return False
-        ahead = self._config.replay.prefetch
-        if len(self._feed.peek(ahead)) == ahead:
+        if self._feed.has_drawn_ahead():
             return False
         return bool(self._data.ingest.ready) or not self._data.ingest.over()
 

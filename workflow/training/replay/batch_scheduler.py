@@ -320,6 +320,11 @@ class BatchScheduler:
         coming = islice(self._prepared, count)
         return [*takewhile(lambda prepared: len(prepared.manifests) == parts, coming)]
 
+    def has_drawn_ahead(self) -> bool:
+        """Return whether the steps that are always drawn ahead are ready, up to `last_step`."""
+        ahead = int(max(0, min(self._prepare, self._last_step - self.next_step)))
+        return len(self.peek(ahead)) == ahead
+
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
         if not self.peek(1):
