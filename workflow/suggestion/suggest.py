@@ -18,7 +18,8 @@ from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
 LR = 0.03  # at the first step
-BOXES = 32  # that are read of an output with over twice as many; replay would draw few of the rest
+MANY_RANKS = 64  # beyond which training has no use for most boxes of an output
+BOXES = 16  # that are then read
 PARTICLES_PER_READER = 2**23  # of an output, which a reader holds until it has subsampled them
 MAX_READERS = 8  # each of them gets the metadata of all ranks
 LIMIT = "\n  boxes_per_actor: {}       # per output; the boxes take turns, and `null` reads all"
@@ -123,7 +124,7 @@ def _untried_config(source: Inventory, species: str | None) -> str:
 
 def choose_readers(ranks: int, particles: int) -> tuple[int, int]:
     """Return the number of readers for such outputs, and the boxes of each, or 0 for all."""
-    if ranks <= 2 * BOXES:
+    if ranks <= MANY_RANKS:
         return min(2, ranks), 0
     readers = min(MAX_READERS, math.ceil(particles * BOXES / ranks / PARTICLES_PER_READER))
     return readers, math.ceil(BOXES / readers)

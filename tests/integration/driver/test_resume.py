@@ -26,7 +26,7 @@ from workflow.state.journal import Journal, read_journal
 ROOT = Path(__file__).parents[3]
 OF_TIME = {  # in a summary
     "wall_s", "first_step_s", "rates", "peak_memory_bytes", "learner_wait_fraction", "bottleneck",
-    "producer_stall_fraction", "recording", "stream_queue", "bytes",
+    "producer_stall_fraction", "simulation_wait", "recording", "stream_queue", "bytes",
     "forgetting",  # exams are held when there is time
 }  # fmt: skip
 

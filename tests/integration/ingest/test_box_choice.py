@@ -126,7 +126,7 @@ def test_check_warns_of_many_small_boxes(caplog, tiles, warns):
 
 @pytest.mark.parametrize(
     ("ranks", "each", "expected"),
-    [(64, 2**14, (2, 0)), (512, 2**14, (1, 32)), (512, 2**24, (8, 4))],
+    [(64, 2**14, (2, 0)), (512, 2**14, (1, 16)), (512, 2**24, (8, 2))],
 )
 def test_init_limits_many_ranks_and_adds_readers_for_large_ones(ranks, each, expected):
     assert choose_readers(ranks, ranks * each) == expected
