@@ -65,7 +65,7 @@ def narrowed(found: Sequence[Part]) -> Array:
     single, targets = _allocate(found, np.float32)
     for (values, si), target in zip(found, targets, strict=True):
         if _is_single((values, si)):
-            target[...] = values
+            scans.copy(values, target)
         elif not all(_narrow(values[i : i + 1], si, target[i : i + 1]) for i in range(len(values))):
             return _joined(found, np.float64)
     return single

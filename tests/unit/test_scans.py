@@ -162,6 +162,17 @@ def test_a_converted_copy_needs_no_pass_of_its_own(monkeypatch, dtype, si, fill)
     assert [np.shares_memory(array, values) for array in read] == [True, True]
 
 
+def test_joined_channels_keep_their_measurements(monkeypatch):
+    fields = [noise(), 3 * noise() + 1]
+    with scans.once_for(fields):
+        highest = [scans.extremes(field).high for field in fields]
+        monkeypatch.setattr(scans.kernels(), "scan", None)
+        joined = meshes.narrowed([(field[None], 1.0) for field in fields])
+        variances = [scans.moments(channel).variance for channel in joined]
+    assert highest == joined.max(axis=(1, 2)).tolist()
+    assert variances == pytest.approx(joined.var(axis=(1, 2), dtype="f8"))
+
+
 def test_a_plugin_may_change_the_channels_that_it_has_stacked():
     values = noise()
     with scans.once_for([values]):

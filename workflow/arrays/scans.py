@@ -98,6 +98,14 @@ def convert(
     return extremes(np.where(filled, np.nan, values))
 
 
+def copy(values: Array, out: Array) -> None:
+    """Copy floats to an array that will not change. Within `once_for`, it keeps their results."""
+    out[...] = values
+    results = _results.get() or {}
+    if _is_large(values) and _is_large(out) and results.get(_place(values)):
+        _remember(results, out.reshape(-1), _measured(values))
+
+
 def moments(values: Array) -> Moments:
     """Return the moments of values with the compiled kernel, in float64."""
     return _measured(values if values.dtype in FLOATS else values.astype(np.float64))[1]
@@ -137,7 +145,7 @@ def _measure(values: Array) -> tuple[Extremes, Moments]:
 def _convert_and_measure(
     values: Array, out: Array, scale: float, fill: float, results: Results
 ) -> Extremes:
-    """Like `convert`, and add `out` to the results for as long as its memory exists."""
+    """Like `convert`, and add `out` to the results."""
 
     def converted(some: Array) -> Array:
         return np.asarray(some[some != fill].astype(np.float64) * scale, out.dtype)
@@ -147,9 +155,14 @@ def _convert_and_measure(
     shift = _median(converted(_sample(values)))  # as in `_measure`, to get the same bits
     found, estimate = _scan(values, fill=fill, scale=scale, out=out, shift=shift, known=known)
     low, high = sorted(converted(np.array([found.low, found.high])).tolist())
-    results[_place(out)] = Extremes(low, high, found.invalid), _refined(out, estimate, shift)
-    weakref.finalize(out.base, results.pop, _place(out), None)
+    _remember(results, out, (Extremes(low, high, found.invalid), _refined(out, estimate, shift)))
     return found
+
+
+def _remember(results: Results, view: Array, result: tuple[Extremes, Moments]) -> None:
+    """Add a view to the results for as long as its memory exists."""
+    results[_place(view)] = result
+    weakref.finalize(view.base, results.pop, _place(view), None)
 
 
 def _sample(values: Array) -> Array:

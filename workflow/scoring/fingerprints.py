@@ -32,7 +32,7 @@ def fingerprint(
             continue
         flat = np.ascontiguousarray(arrays[path]).reshape(-1)
         step = flat.size // VALUES | 1
-        values = flat[::step].copy().tobytes()  # without the copy, NumPy takes them one by one
+        values = flat[::step].tobytes()
         hashed.update(values)
         varies = varies or values != values[: flat.itemsize] * (len(values) // flat.itemsize)
         if step > 1:
