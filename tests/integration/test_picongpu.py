@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 import yaml
 
+import billow
 from tests.support import picongpu_kit as kit
 from tests.support.runs import run_in
 from workflow import plugins
@@ -36,7 +37,7 @@ from workflow.jobs.settings import SlurmSettings
 from workflow.streams import open_reader
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.suggestion import suggest_inversion
+from workflow.suggestion import readers, suggest_inversion
 from workflow.suggestion.inventory import SpeciesInfo, take_inventory
 from workflow.suggestion.suggest_inversion import suggest_inversion_config
 from workflow.types import StreamState
@@ -125,6 +126,23 @@ def test_the_samples_have_the_values_of_the_files(chain, files):
 def test_the_order_of_the_sources_does_not_matter(config, files, capsys):
     assert main(["init", "--from", str(files[1]), "--from", str(files[0])]) == 0
     assert capsys.readouterr().out == config
+
+
+@pytest.mark.medium
+def test_many_ranks_take_turns_with_their_own_spectra(sources, tmp_path, monkeypatch):
+    def pairs(name):
+        config = yaml.safe_load(suggest_inversion_config(*sources))
+        config["transforms"]["normaliser"] = None
+        with billow.dataset(config, *SHORT, out=tmp_path / name) as data:
+            batches = [zip(one["particles"], one["spectrum"], strict=True) for one in data]
+        return {(float(a.sum()), float(b.sum())) for batch in batches for a, b in batch}
+
+    of_all = pairs("all")
+    monkeypatch.setattr(readers, "MANY_RANKS", 2)
+    monkeypatch.setattr(readers, "BOXES", 2)
+    of_turns = pairs("turns")
+    assert of_turns < of_all
+    assert len(of_turns) == len(of_all) // 2
 
 
 @pytest.mark.medium

@@ -12,17 +12,13 @@ from workflow.streams.files.foreign import RECIPE
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
+from workflow.suggestion.readers import LIMIT, choose_readers
 from workflow.suggestion.suggest_declared import suggest_declared_config
 from workflow.suggestion.suggest_fields import OPTIMIZER, STEPS, suggest_field_config
 from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
 LR = 0.03  # at the first step
-MANY_RANKS = 64  # beyond which training has no use for most boxes of an output
-BOXES = 16  # that are then read
-PARTICLES_PER_READER = 2**23  # of an output, which a reader holds until it has subsampled them
-MAX_READERS = 8  # each of them gets the metadata of all ranks
-LIMIT = "\n  boxes_per_actor: {}       # per output; the boxes take turns, and `null` reads all"
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
@@ -120,14 +116,6 @@ def _untried_config(source: Inventory, species: str | None) -> str:
         lr=LR,
         columns=sum(map(len, groups)),
     )
-
-
-def choose_readers(ranks: int, particles: int) -> tuple[int, int]:
-    """Return the number of readers for such outputs, and the boxes of each, or 0 for all."""
-    if ranks <= MANY_RANKS:
-        return min(2, ranks), 0
-    readers = min(MAX_READERS, math.ceil(particles * BOXES / ranks / PARTICLES_PER_READER))
-    return readers, math.ceil(BOXES / readers)
 
 
 def _refuse_fixed_points(path: Path, inferred: InferredLayout) -> None:

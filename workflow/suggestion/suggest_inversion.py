@@ -16,6 +16,7 @@ from workflow.contract.comparison import is_same_direction
 from workflow.errors import BillowError, ConfigError
 from workflow.ingest.local.detectors import Detectors, recorded_detectors
 from workflow.suggestion.inventory import Inventory
+from workflow.suggestion.readers import LIMIT, choose_readers
 
 EXAMPLE = "khi-3d"  # supplies the model and its training settings
 PER_RANK = "Amplitude_distributed"  # (ranks, directions, frequencies)
@@ -57,7 +58,7 @@ source:
   follow: {follow}   # true: also read files that the simulation has yet to write
 
 transforms:
-  count: 1
+  count: {readers}{limit}
   chain:
     - use: transforms.subsample:Subsample
       species: {species}
@@ -128,7 +129,8 @@ def suggest_inversion_config(
     recipe["learners"]["count"] = 1
     validation = recipe["validation"]
     validation["every"] = min(validation["every"], max(2, len(common)))
-    samples = ranks * len(common)
+    readers, per_reader = choose_readers(ranks, max(particles.species[species].counts))
+    samples = (readers * per_reader or ranks) * len(common)
     replay = recipe["replay"]
     replay["batch_size"] = min(replay["batch_size"], max(2, samples // 2))
     mirror_in_x = replay.pop("augment")[0]
@@ -150,6 +152,8 @@ def suggest_inversion_config(
         particles=_quote(str(particles.path)),
         radiation=_quote(str(radiation.path)),
         follow=json.dumps(not finished),
+        readers=readers if per_reader else 1,
+        limit=LIMIT.format(per_reader) if per_reader else "",
         species=_quote(species),
         points=subsample["particles"],
         change="always" if has_change else "never",

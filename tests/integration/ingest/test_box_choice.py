@@ -9,7 +9,7 @@ import billow
 from workflow.cli import main
 from workflow.ingest.box_choice import BoxChoice
 from workflow.state.journal import read_journal, run_file
-from workflow.suggestion.suggest import choose_readers
+from workflow.suggestion.readers import choose_readers
 from workflow.types import Box
 
 BOXES, OUTPUTS = 24, 40
