@@ -28,9 +28,10 @@ from workflow.utils.processes import PYTHON
 
 BILLOW = (*PYTHON, "-m", "billow")
 CASES = {  # the kind of output, and changes to the config
-    "fields, assembled": ("fields", []),
+    "fields, assembled": ("fields", ["replay.recent=1"]),  # so that replay is full when timed
     "particles, all boxes": ("particles", ["transforms.boxes_per_actor=null"]),
     "particles, as init chooses": ("particles", []),
+    "particles, 32 boxes": ("particles", ["transforms.boxes_per_actor=32"]),
 }
 LITTLE_TRAINING = (
     "replay={reservoir: 2, batch_size: 1, batches_per_sample: 1e-6}",

@@ -5,7 +5,8 @@ and prints the Unix time of each output. The kinds of output are:
 
     slow        a field of 16 kB, every half second
     fields      three fields of 128^3 cells
-    particles   2^23 momenta and weights, with a patch table, as PIConGPU writes them
+    particles   2^23 momenta and weights, with a patch table, as PIConGPU writes them; each
+                rank's number of particles changes with every output
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from workflow.utils.processes import PYTHON
 
 STREAM, FILE = "live", "sample.bp"
 SIDE, PARTICLES = 128, 2**23
+MIGRATING = 100  # the most particles by which a border between two ranks moves
 SLOW_PERIOD_S = 0.5
 SPECIES = "/data/particles/e/"
 WEIGHTS = f"{SPECIES}weighting"
@@ -47,11 +49,13 @@ def command(kind: str, ranks: int, outputs: int, engine: str) -> list[str]:
     return [*PYTHON, "-m", __name__, kind, str(ranks), str(outputs), engine]
 
 
-def _blocks(kind: str, ranks: int) -> Iterator[Block]:
-    rng = np.random.default_rng(0)
+def _blocks(kind: str, ranks: int, step: int) -> Iterator[Block]:
+    rng = np.random.default_rng(0 if kind == "slow" else step)
     if kind == "slow":
         for row in range(0, SIDE, SIDE // ranks):
-            yield Block("u", (SIDE, 32), (row, 0), rng.random((SIDE // ranks, 32), np.float32))
+            values = rng.random((SIDE // ranks, 32), np.float32)
+            values[0, 0] += 0.01 * step
+            yield Block("u", (SIDE, 32), (row, 0), values)
         return
     cells = SIDE // round(ranks ** (1 / 3))
     corners = [*itertools.product(range(0, SIDE, cells), repeat=3)]
@@ -60,12 +64,16 @@ def _blocks(kind: str, ranks: int) -> Iterator[Block]:
             values = rng.standard_normal((cells,) * 3, np.float32)
             yield from (Block(name, (SIDE,) * 3, corner, values) for corner in corners)
         return
-    each = PARTICLES // ranks
-    starts = range(0, PARTICLES, each)
+    yield Block("/data/snapshot", [1], [0], np.array([step], np.uint64))
+    borders = np.linspace(0, PARTICLES, ranks + 1, dtype=int)
+    borders[1:-1] += rng.integers(MIGRATING, size=ranks - 1)
+    starts, counts = borders[:-1].tolist(), np.diff(borders).tolist()
+    most = max(counts)
     for name in ARRAYS[kind]:
-        values = np.ones(each, "f4") if name == WEIGHTS else rng.standard_normal(each, np.float32)
-        yield from (Block(name, [PARTICLES], [start], values) for start in starts)
-    table: dict[str, Sequence[int]] = {"numParticles": [each] * ranks, "numParticlesOffset": starts}
+        values = np.ones(most, "f4") if name == WEIGHTS else rng.standard_normal(most, np.float32)
+        for start, count in zip(starts, counts, strict=True):
+            yield Block(name, [PARTICLES], [start], values[:count])
+    table: dict[str, Sequence[int]] = {"numParticles": counts, "numParticlesOffset": starts}
     for axis, offsets in zip("zyx", zip(*corners, strict=True), strict=True):
         table |= {f"offset/{axis}": offsets, f"extent/{axis}": [cells] * ranks}
     for column, entries in table.items():
@@ -96,23 +104,17 @@ def _openpmd_attributes() -> dict[str, Any]:
 def _write(io: Any, kind: str, ranks: int, outputs: int, engine: str) -> float:
     io.SetEngine(engine)
     io.SetParameters(SST | {"QueueLimit": "2"} if engine == "SST" else {})
-    blocks = [*_blocks(kind, ranks)]
-    changing = {id(b.values): b.values for b in blocks if b.values.size > 1 and b.name != WEIGHTS}
-    number = np.zeros(1, np.uint64)
+    steps = [[*_blocks(kind, ranks, step)] for step in range(outputs)]  # before the timed part
     if kind == "particles":
-        blocks.append(Block("/data/snapshot", [1], [0], number))
         for name, value in _openpmd_attributes().items():
             io.DefineAttribute(name, value)
     variables = {}
-    for name, shape, start, values in {block.name: block for block in blocks}.values():
+    for name, shape, start, values in {block.name: block for block in steps[0]}.values():
         variables[name] = io.DefineVariable(name, values, shape, start, values.shape)
     output = io.Open(STREAM if engine == "SST" else FILE, bindings.Mode.Write)
     began = time.monotonic()
-    for step in range(outputs):
+    for blocks in steps:
         time.sleep(SLOW_PERIOD_S if kind == "slow" else 0)
-        number[0] = step
-        for values in changing.values():
-            values.flat[0] += 0.01
         output.BeginStep()
         for name, _, start, values in blocks:
             variables[name].SetSelection((start, values.shape))

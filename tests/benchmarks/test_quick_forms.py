@@ -16,7 +16,7 @@ NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or OpenFOAM
     "openfoam",
     "two_hosts",
 }
-TAKE_MINUTES = {"attack", "diagnosis", "stages", "whole_job"}
+TAKE_MINUTES = {"attack", "box_turns", "diagnosis", "stages", "whole_job"}
 UNMEASURED = {  # probably a minute or more; remove a name once its duration is recorded
     "all_reduce",
     "density",
