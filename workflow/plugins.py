@@ -642,6 +642,15 @@ def _dataclass_in(hint: Any) -> type[Any] | None:
     return found[0] if found else None
 
 
+def build_named(spec: str | Mapping[str, Any], module: str, protocol: type[Any], where: str) -> Any:
+    """Build a plug-in, looking up a bare name in `module`."""
+    if isinstance(spec, str):
+        spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
+    plugin = build(spec, where)
+    check_protocol(plugin, protocol, where)
+    return plugin
+
+
 def check_protocol(plugin: object, protocol: type[Any], where: str) -> None:
     """Raise ConfigError if a plug-in lacks a method of the protocol."""
     required = [n for n in vars(protocol) if not n.startswith("_") and callable(vars(protocol)[n])]

@@ -27,9 +27,15 @@ from workflow.config.section import (
     Seconds,
     Text,
 )
+from workflow.errors import ConfigError
 from workflow.streams.backpressure import Backpressure, OnFull, OnNoReader, check_backpressure
 from workflow.streams.files.queue import existing_files
-from workflow.streams.files.series import detect_contact_engine, resolve_source
+from workflow.streams.files.series import (
+    PATTERN,
+    detect_contact_engine,
+    detect_engine,
+    resolve_source,
+)
 from workflow.streams.layouts.spec import SourceLayout
 
 log = logging.getLogger(__name__)
@@ -144,6 +150,29 @@ class SecondaryStreamConfig(ConfigSection):
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
         return {"anyOf": [{"type": "string"}, handler(schema)]}
+
+
+def secondary_engine(engine: str, secondary: SecondaryStreamConfig) -> str:
+    """Return the engine of a secondary stream, which follows from its own path.
+
+    The main stream's `engine` decides only for a name without an extension that does not exist.
+
+    Raises:
+        ConfigError: The path is ambiguous, or does not show the format yet.
+    """
+    if secondary.engine is not None:
+        return secondary.engine
+    if Path(f"{secondary.contact}.sst").exists():
+        return detect_contact_engine(secondary.contact)
+    path = resolve_source(Path(secondary.contact))
+    own = detect_engine(path, otherwise="sst" if engine == "sst" else "bp5")
+    names_files = path.is_dir() or PATTERN.search(path.name)
+    if names_files and not path.suffix and not existing_files(path, own):
+        raise ConfigError(
+            f"source.secondary_streams: '{secondary.contact}' has no output yet, so its format is "
+            "unknown. Give a path with an extension, such as e_radAmplitudes_%T.bp5."
+        )
+    return own
 
 
 def _infer_engine(contact: str, follow: Any) -> str:
@@ -331,9 +360,9 @@ class SourceConfig(ConfigSection):
         """Whether a slow run holds up a simulation. Files do not, but the turns of members do."""
         if self.ensemble is not None:
             return not self.ensemble.files
-        others = self.secondary_streams.values()
-        has_live = any(one.engine == "sst" or one.contact.endswith(".sst") for one in others)
-        return self.stream.engine == "sst" or has_live
+        engine = self.stream.engine
+        others = (secondary_engine(engine, one) for one in self.secondary_streams.values())
+        return engine == "sst" or "sst" in others
 
     @property
     def idle_s(self) -> float | None:

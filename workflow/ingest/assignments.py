@@ -14,8 +14,9 @@ import math
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
+from workflow import plugins
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Assignment
 from workflow.types import Box
@@ -212,3 +213,9 @@ def _weights(boxes: Sequence[Box]) -> dict[int, int]:
 def _cells(box: Box) -> int:
     """Return the cell count of a box; at least 1, because an empty box still takes work."""
     return max(1, math.prod(box.extent))
+
+
+def build_assignment(spec: str | Mapping[str, Any]) -> Assignment:
+    """Build the value of `transforms.assignment`."""
+    built: Assignment = plugins.build_named(spec, __name__, Assignment, "transforms.assignment")
+    return built

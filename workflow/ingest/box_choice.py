@@ -15,7 +15,7 @@ import numpy as np
 
 from workflow.abilities.transform_abilities import parameter_names, static_records
 from workflow.config.loader import Config
-from workflow.ingest.assignments import Broadcast
+from workflow.ingest.assignments import Broadcast, build_assignment
 from workflow.ingest.chain import description as chains
 from workflow.protocols import Transform
 from workflow.types import Box, Member
@@ -57,9 +57,8 @@ class BoxChoice:
         turn = 1 + max(WINDOWS_PER_TURN * span, HISTORIES_PER_TURN * chains.history_length(chain))
         while math.gcd(turn, config.validation.every) > 1:  # or no held-out window might be whole
             turn += 1
-        named = transforms.assignment
-        use = named if isinstance(named, str) else named["use"]
-        is_divided = config.source.ensemble is None and not use.endswith(Broadcast.__name__)
+        is_shared = isinstance(build_assignment(transforms.assignment), Broadcast)
+        is_divided = config.source.ensemble is None and not is_shared
         keeps_values = any(map(static_records, chain)) or bool(parameter_names(chain))
         return cls(
             per_reader=transforms.boxes_per_actor,

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from workflow.state.journal import number
 
 EVENT = "run/simulation_wait"
+VERSION = 1
 NEGLIGIBLE = 0.01  # of the time
 NOTICEABLE = 0.05  # of the time; a shorter wait gets no remedy
 REMEDIES = {  # by cause

@@ -98,12 +98,11 @@ def test_an_external_solver_that_waits_is_told_the_remedy(tmp_path, capsys):
     ],
 )
 def test_only_a_backlog_counts(interval, text):
-    meter = BacklogMeter()
+    meter = BacklogMeter(load_config(config({"contact": "live.sst"})), inline=False)
     for clocks in (Clocks(0, 0, 0, 0), Clocks(3, 0, 3, 3)):
         meter.note_output(clocks)
     meter.note_output(Clocks(*map(sum, zip(clocks, interval, strict=True))))
-    live = load_config(config({"contact": "live.sst"}))
-    assert text in describe_wait(meter.result(live, inline=False))
+    assert text in describe_wait(meter.result())
 
 
 @pytest.mark.parametrize(
@@ -121,3 +120,9 @@ def test_only_a_backlog_counts(interval, text):
 def test_the_budget_applies_where_a_simulation_can_wait(source, applies):
     pacing = make_pacing(load_config(config(source), "replay.stall_budget=0.05"))
     assert (pacing.budget is not None) == applies
+
+
+def test_a_live_secondary_stream_needs_no_extension(tmp_path):
+    (tmp_path / "b.sst").touch()
+    source = {"contact": "a.bp5", "follow": True, "secondary_streams": {"b": str(tmp_path / "b")}}
+    assert load_config(config(source)).source.simulation_can_wait

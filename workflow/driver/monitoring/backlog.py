@@ -26,12 +26,16 @@ class BacklogMeter:
     """Sums the intervals between outputs in which the run was behind.
 
     Attributes:
+        can_wait: Whether the source has a simulation that waits for the run.
         total_s: The time from the first output to the latest.
         behind_s: The part of it with a backlog.
         full_s: The part of that in which the readers waited for training.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, config: Config, *, inline: bool) -> None:
+        self._config = config
+        self._inline = inline
+        self.can_wait = config.source.simulation_can_wait  # while the contact files exist
         self._last: Clocks | None = None
         self.total_s = 0.0
         self.behind_s = 0.0
@@ -47,21 +51,21 @@ class BacklogMeter:
             self.behind_s += took.now
             self.full_s += took.full
 
-    def result(self, config: Config, *, inline: bool) -> dict[str, object] | None:
+    def result(self) -> dict[str, object] | None:
         """Return the summary's `simulation_wait`, or None if no simulation is known to run."""
-        source = config.source
-        if not source.simulation_can_wait:
+        source = self._config.source
+        if not self.can_wait:
             return {"cause": "files"} if source.follow or source.producer else None
-        if inline and source.producer is not None:
+        if self._inline and source.producer is not None:
             return {"cause": "turns"}
         if not self.total_s:
             return None
         # The readers of an ensemble may be busy because they compute its members.
         behind_s = self.behind_s if source.ensemble is None else self.full_s
         is_of_training = self.full_s >= behind_s / 2
-        if is_of_training and config.replay.stall_budget is None:
+        if is_of_training and self._config.replay.stall_budget is None:
             cause = "training"
-        elif inline:
+        elif self._inline:
             cause = "inline"
         else:
             cause = "budget" if is_of_training else "readers"

@@ -47,7 +47,7 @@ class BottleneckMeter:
         self._first: dict[str, float] | None = None  # the counters after the first step
         self._last: dict[str, float] = {}  # and after the latest
         self._steps: int | None = None
-        self._backlog = BacklogMeter()
+        self._backlog = BacklogMeter(run.config, inline=self._inline)
         self._outputs = 0
         self._has_warned = False
         self._sampled: dict[str, float] = dict.fromkeys(
@@ -105,7 +105,7 @@ class BottleneckMeter:
 
     def _warn_of_backlog(self) -> None:
         source = self._run.config.source
-        if self._has_warned or source.contact is None or not source.simulation_can_wait:
+        if self._has_warned or source.contact is None or not self._backlog.can_wait:
             return
         if self._backlog.behind_s > max(WARN_S, self._backlog.total_s / 2):
             self._has_warned = True
@@ -114,7 +114,8 @@ class BottleneckMeter:
 
     def simulation_wait(self) -> dict[str, object] | None:
         """Return the summary's entry of this name, as far as the readers can tell."""
-        return self._backlog.result(self._run.config, inline=self._inline)
+        wait = self._backlog.result()
+        return wait and {"version": simulation_wait.VERSION, **wait}
 
     def write(self) -> None:
         """Write the result so far to the journal, if there is one."""

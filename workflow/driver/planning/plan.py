@@ -58,7 +58,7 @@ from workflow.ensemble.checks import first_member
 from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.assignments import Balanced, RoundRobin
+from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
 from workflow.ingest.box_choice import BoxChoice
 from workflow.protocols import (
     Assignment,
@@ -90,7 +90,6 @@ RULES_VERSION = 3
 
 # Modules in which plug-ins given by a bare name are looked up.
 RULES = "learners.reducers"
-ASSIGNMENTS = "workflow.ingest.assignments"
 AVERAGING = "workflow.averaging"
 REDUNDANCY = "workflow.votes.redundancy"
 PLACEMENTS = "workflow.votes.placements"
@@ -260,9 +259,7 @@ def _plan(config: Config) -> Plan:
             raise ConfigError("learners.stages cannot split a model that has 'collate'.")
     else:
         chain = chains.with_field_check(chain)
-    assignment = _named(
-        config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
-    )
+    assignment = build_assignment(config.transforms.assignment)
     _check_memories(config, assignment, chain)
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     pretrained = adapt_to_pretrained(model, normaliser)
@@ -363,15 +360,6 @@ def _check_average(config: Config, learner: Any) -> None:
         raise ConfigError(f"learners.ema: '{config.learners.use}' does not take the argument ema.")
 
 
-def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> Any:
-    """Build a plug-in, looking up a bare name in `module`."""
-    if isinstance(spec, str):
-        spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
-    plugin = plugins.build(spec, where)
-    plugins.check_protocol(plugin, protocol, where)
-    return plugin
-
-
 def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
     if gradients < config.parts:
         log.warning(
@@ -400,7 +388,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
     """Build the all-reduce schedule and check that it supports the rule."""
     asked = config.reducer
     where = "reducer.averaging"
-    averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
+    averaging: Averaging = plugins.build_named(asked.averaging, AVERAGING, Averaging, where)
     if asked.count > 1 and not (RuleTraits.of(rule).by_column or isinstance(rule, Weighing)):
         raise ConfigError(
             f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
@@ -456,7 +444,7 @@ def _redundancy(config: Config) -> Redundancy:
     where = "reducer.redundancy"
     if isinstance(asked, int):
         return Always(copies_each=asked)
-    chosen: Redundancy = _named(asked, REDUNDANCY, Redundancy, where)
+    chosen: Redundancy = plugins.build_named(asked, REDUNDANCY, Redundancy, where)
     if chosen.least() > config.learners.count:
         raise ConfigError(
             f"{where}: {chosen} needs at least {chosen.least()} learners, but learners.count is "
@@ -467,7 +455,7 @@ def _redundancy(config: Config) -> Redundancy:
 
 def _placement(config: Config, redundancy: Redundancy) -> Placement:
     """Build the placement and check that it can group this number of learners."""
-    placement: Placement = _named(
+    placement: Placement = plugins.build_named(
         config.reducer.placement, PLACEMENTS, Placement, "reducer.placement"
     )
     if config.reducer.votes:

@@ -11,7 +11,7 @@ from workflow import streams
 from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs
 from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config
-from workflow.config.source import SecondaryStreamConfig, SourceConfig
+from workflow.config.source import SourceConfig, secondary_engine
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
 from workflow.streams.files.engines import (
@@ -20,10 +20,7 @@ from workflow.streams.files.engines import (
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import (
-    PATTERN,
     detect_contact_engine,
-    detect_engine,
-    resolve_source,
     series_exists,
 )
 from workflow.streams.generator import is_generator
@@ -127,29 +124,6 @@ def _refuse_file(contact: str, where: str) -> None:
             f"{where}.engine is sst, but '{contact}' is a {engine} series. Remove the key "
             "to infer the engine from the path."
         )
-
-
-def secondary_engine(engine: str, secondary: SecondaryStreamConfig) -> str:
-    """Return the engine of a secondary stream, which follows from its own path.
-
-    The main stream's `engine` decides only for a name without an extension that does not exist.
-
-    Raises:
-        ConfigError: The path is ambiguous, or does not show the format yet.
-    """
-    if secondary.engine is not None:
-        return secondary.engine
-    if Path(f"{secondary.contact}.sst").exists():
-        return detect_contact_engine(secondary.contact)
-    path = resolve_source(Path(secondary.contact))
-    own = detect_engine(path, otherwise="sst" if engine == "sst" else "bp5")
-    names_files = path.is_dir() or PATTERN.search(path.name)
-    if names_files and not path.suffix and not existing_files(path, own):
-        raise ConfigError(
-            f"source.secondary_streams: '{secondary.contact}' has no output yet, so its format is "
-            "unknown. Give a path with an extension, such as e_radAmplitudes_%T.bp5."
-        )
-    return own
 
 
 def _describe(

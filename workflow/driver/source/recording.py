@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow import streams
+from workflow.config.source import secondary_engine
 from workflow.driver.planning.plan import Plan
-from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.recorder_main import archive_path, journal_path
 from workflow.driver.source.sources import Source
 from workflow.errors import BillowError, DataError

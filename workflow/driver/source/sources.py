@@ -12,9 +12,8 @@ from typing import Protocol
 
 from workflow import streams
 from workflow.abilities.source_abilities import discard_iterations
-from workflow.config.source import SourceConfig
+from workflow.config.source import SourceConfig, secondary_engine
 from workflow.driver.planning.plan import Plan
-from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.producer_main import write_missed
 from workflow.ensemble.multiplexer import Multiplexer
 from workflow.errors import ConfigError

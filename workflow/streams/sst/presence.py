@@ -40,6 +40,7 @@ NEW = ".new"  # suffix of a status file that is being written
 POLL_S = 0.02  # the first pause of a writer that waits for a reader
 ADMIT_S = 0.2  # interval between empty steps that admit readers
 MAX_CONTACT_BYTES = 2**16
+STATUS_VERSION = 2  # of a writer's status; the first had neither "version" nor "contact"
 
 
 class WriterState(enum.Enum):
@@ -76,7 +77,13 @@ class WriterStatusFile:
         known = self._stored()
         if state != "open" and any(known.get(k, v) != v for k, v in mine.items()):
             return
-        facts = {"state": state, **mine, "adios2": adios_version(), "checksums": checksums or {}}
+        facts = {
+            "version": STATUS_VERSION,
+            "state": state,
+            **mine,
+            "adios2": adios_version(),
+            "checksums": checksums or {},
+        }
         contact_file = self.file.with_suffix(".sst")  # the engine removes it when it closes
         contact = contact_text(contact_file) if state == "open" else known.get("contact")
         if contact:
