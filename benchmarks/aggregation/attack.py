@@ -1,229 +1,132 @@
-"""Training quality of each aggregation rule under each attack, with nine learners.
+"""The error of a surrogate if two of nine learners are Byzantine, over that of the clean mean.
 
-    billow bench attack
-    python -m benchmarks.aggregation.attack --save FOLDER    writes attacks.md and attacks.png
-
-All runs of a task use the same initial weights and batches. They differ in the number of Byzantine
-workers, the attack and the rule that aggregates the nine gradients. Each rule is configured with
-the number of Byzantine workers. As in a real run, gradients containing NaN are dropped first, and
-that number is reduced accordingly. Scores are measured on validation data after the last step;
-lower is better.
+Each figure is an inline run on the Burgers ensemble of `billow bench untuned`, with the optimizer
+of `init`, scored on unseen simulations. The attackers know all honest values, the rule and the
+momentum. Real learners cannot, so a plug-in replaces their two rows just before the rule.
+The momentum was chosen on the seeds 0 to 2.
 """
 
 from __future__ import annotations
 
-import argparse
-import importlib.util
-from collections.abc import Callable, Sequence
+import json
+import statistics
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
-from rich.console import Console
-from rich.progress import track
-from rich.table import Table
+import torch
 
-from benchmarks.aggregation.attack_tasks import Task, digits, plasma
-from benchmarks.common.rows import row
-from learners.attacks import GaussianNoise, NotANumber, SignFlip
-from learners.collusion import (
-    ALittleIsEnough,
-    AttackDirection,
-    InnerProduct,
-    Mimic,
-    Worst,
-    apply_attack,
-)
-from learners.learner import TorchLearner
-from learners.reducers import (
-    CentredClipping,
-    GeometricMedian,
-    Mean,
-    Median,
-    MultiKrum,
-    NearestNeighbourMixing,
-    TrimmedMean,
-)
-from learners.reducers.reducer import Reducer
-from workflow.protocols import Attack, Collusion, Rule
-from workflow.types import Gradient
+from benchmarks.common.rows import row, show
+from benchmarks.learning.untuned import SEEDS, Streamed
+from learners.attacks import SignFlip
+from learners.collusion import ALittleIsEnough, AttackDirection, Worst, apply_attack
+from workflow.config.schema import ReducerConfig
+from workflow.driver.planning.rules import build_rule
+from workflow.protocols import Attack, Collusion
+from workflow.types import Array
 
-LEARNERS = 9
-NAMES = tuple(f"learner-{i}" for i in range(LEARNERS))
+LEARNERS, BYZANTINE = 9, 2
+WORK = (
+    f"learners.count={LEARNERS}",
+    "replay.batch_size=2",
+    "replay.batches_per_sample=4",
+    "limits.steps_after_end=120",
+    "validation.evaluate_every=1000",
+)
 HONEST = "no attack"
-ATTACKS: dict[str, Attack | Collusion] = {
-    "sign flip x10": SignFlip(scale=10.0),
-    "Gaussian noise x10": GaussianNoise(scale=10.0),
-    "NaN": NotANumber(),
-    "a little is enough": ALittleIsEnough(),
-    "inner product": InnerProduct(),
-    "mimic": Mimic(),
-    "adaptive worst case": Worst(away=AttackDirection.SPREAD, tries=8),
+
+
+class Defence(NamedTuple):
+    rule: str
+    momentum: float = 0.0
+
+
+class Strategy(NamedTuple):
+    """An attack, and the signs by which it mirrors its direction, given the step and the mean."""
+
+    attack: Attack | Collusion
+    signs: Callable[[int, Array], Any] = lambda step, mean: 1
+
+
+DEFENCES = {
+    "median": Defence("median"),
+    "mixing": Defence("mixed_trimmed_mean"),
+    "mixing with momentum": Defence("mixed_trimmed_mean", 0.8),
 }
-RULES: dict[str, Callable[[int], Rule]] = {
-    "mean": lambda max_byzantine: Mean(),
-    "median": lambda max_byzantine: Median(),
-    "trimmed mean": lambda max_byzantine: TrimmedMean(trim=max_byzantine),
-    "geometric median": lambda max_byzantine: GeometricMedian(),
-    "centred clipping": lambda max_byzantine: CentredClipping(),
-    "Multi-Krum": lambda max_byzantine: MultiKrum(max_byzantine=max_byzantine),
-    "mixed trimmed mean": lambda max_byzantine: NearestNeighbourMixing(
-        max_byzantine=max_byzantine, rule=TrimmedMean(trim=max_byzantine)
-    ),
+OPTIMISED = Worst(away=AttackDirection.SPREAD, tries=8)
+ATTACKS = {
+    "sign flip x10": Strategy(SignFlip(scale=10.0)),
+    "a little is enough": Strategy(ALittleIsEnough()),
+    "optimised, lasting direction": Strategy(OPTIMISED),
+    "optimised, uphill": Strategy(Worst(away=AttackDirection.MEAN, tries=8)),
+    "optimised, alternating": Strategy(OPTIMISED, lambda step, mean: (-1) ** step),
 }
-Scores = dict[tuple[int, str, str], float]  # by Byzantine workers, attack, rule
+
+
+@dataclass(kw_only=True)
+class Attacked:
+    """A rule whose last inputs come from attackers, who work on the true momenta."""
+
+    max_byzantine: ClassVar[int] = 0  # so that one aggregator calls it, once in each step
+    name: str
+    momentum: float
+    attack: str
+    _step: int = field(default=0, init=False)
+    _aggregate: Any = field(default=0.0, init=False)  # of the momenta, in the step before
+
+    def __call__(self, sent: Array) -> Array:
+        rule = build_rule(ReducerConfig(rule=self.name, max_byzantine=BYZANTINE))
+        if sent.shape[1] == 1:  # the run tries the rule
+            return rule(sent)
+        # See `learners.peers.robust.momentum`; these are divided by 1 - momentum.
+        shift = self.momentum * self._aggregate
+        honest = sent[:-BYZANTINE] + shift
+        attack, signs_at = ATTACKS[self.attack]
+        signs = signs_at(self._step, honest.mean(axis=0))
+        rng = np.random.default_rng(self._step)
+        momenta = signs * apply_attack(
+            attack, signs * honest, max_byzantine=BYZANTINE, rule=rule, step=self._step, rng=rng
+        )
+        update = rule(np.concatenate([sent[:-BYZANTINE], momenta[-BYZANTINE:] - shift]))
+        self._aggregate = shift + update
+        self._step += 1
+        return update
+
+
+def reducer_for(defence: Defence, attack: str) -> dict[str, Any]:
+    """Return the `reducer` section of a config."""
+    if attack == HONEST:
+        return {**defence._asdict(), "max_byzantine": BYZANTINE}
+    rule = {"name": defence.rule, "momentum": defence.momentum, "attack": attack}
+    return {"rule": {"use": f"{__name__}:Attacked", **rule}, "momentum": defence.momentum}
+
+
+def error(task: Streamed, reducer: dict[str, Any], *overrides: str) -> float:
+    """Train, and return the geometric mean of the errors in the three phases."""
+    folder = task.run(*WORK, f"reducer={json.dumps(reducer)}", *overrides).folder
+    return statistics.geometric_mean(task.data.errors_by_phase(task.load(folder)))
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Train all, and print a table for each task and number of Byzantine workers."""
+    """Return the median and the worst of three seeds, or one seed for the last defence."""
+    torch.set_num_threads(1)
+    ratios = defaultdict(list)
+    for seed in SEEDS[: 1 if quick else None]:
+        with tempfile.TemporaryDirectory(prefix="billow-bench-") as place:
+            task = Streamed(Path(place), "ensemble", seed, full=False)
+            clean = error(task, {})
+            for name, defence in [*DEFENCES.items()][-1 if quick else 0 :]:
+                for attack in (HONEST, *ATTACKS):
+                    ratio = error(task, reducer_for(defence, attack)) / clean
+                    print(f"seed {seed}, {name}, {attack}: {ratio:.2f}", flush=True)
+                    ratios[f"{name}, {attack}"].append(ratio)
     rows = []
-    for task, scores in trained_all(quick=quick):
-        clean = scores[0, HONEST, "mean"]
-        for max_byzantine in sorted({max_byzantine for max_byzantine, *_ in scores} - {0}):
-            show(task, scores, max_byzantine)
-        rows += [
-            row(
-                f"{task.name}, {max_byzantine} x {attack}, {rule}",
-                "score",
-                score,
-                "honest mean",
-                clean,
-            )
-            for (max_byzantine, attack, rule), score in scores.items()
-        ]
+    for case, by_seed in ratios.items():
+        rows.append(row(case, "median", statistics.median(by_seed)))
+        rows.append(row(case, "worst seed", max(by_seed)))
+    show("Error over that of the clean mean", rows, 2)
     return rows
-
-
-def trained_all(*, quick: bool) -> list[tuple[Task, Scores]]:
-    """All combinations of each task; if quick, two Byzantine workers and two attacks."""
-    console, tasks = Console(), [plasma()]
-    if importlib.util.find_spec("sklearn") is None:
-        console.print("skipping the digits task: scikit-learn is not installed")
-    else:
-        tasks.insert(0, digits())
-    some = list(ATTACKS)[::3] if quick else list(ATTACKS)
-    found = []
-    for task in tasks:
-        numbers = (2,) if quick else (1, 2, 3)
-        wanted = [(0, HONEST, rule) for rule in RULES]
-        wanted += [(n, attack, rule) for n in numbers for attack in some for rule in RULES]
-        title = f"trainings, {task.name.partition(':')[0]}"
-        scores = {
-            (n, attack, rule): trained(task, RULES[rule](max(n, 1)), ATTACKS.get(attack), n)
-            for n, attack, rule in track(wanted, title, console=console, transient=True)
-        }
-        found.append((task, scores))
-    return found
-
-
-def trained(task: Task, rule: Rule, attack: Attack | Collusion | None, max_byzantine: int) -> float:
-    """The score after a training in which so many learners lie."""
-    learner = TorchLearner(name="all", model=task.model, optimizer=task.optimizer, seed=1)
-    reducer = Reducer(rule=rule, quorum=LEARNERS // 2 + 1)
-    rng = np.random.default_rng(max_byzantine)
-    for step in range(task.steps):
-        batches = [task.batch(step, part) for part in range(LEARNERS - max_byzantine)]
-        values = np.stack([learner.gradient(batch)[1].values for batch in batches])
-        if attack is not None:
-            values = apply_attack(
-                attack, values, max_byzantine=max_byzantine, rule=rule, step=step, rng=rng
-            )
-        gradients = [
-            Gradient(learner=name, step=step, part=part, values=gradient, sample_keys=(), digest="")
-            for part, (name, gradient) in enumerate(zip(NAMES, values, strict=True))
-        ]
-        learner.apply(reducer.reduce(step, gradients, NAMES)[1])
-    return learner.evaluate(task.held_out)[task.score]
-
-
-# ---------------------------------------------------------------- what is shown
-
-
-def table(scores: Scores, max_byzantine: int) -> list[list[str]]:
-    """A head, and a line for each attack: the score with each rule."""
-    attacks = [HONEST, *dict.fromkeys(attack for n, attack, _ in scores if n == max_byzantine)]
-    lines = [[f"{max_byzantine} of {LEARNERS} lie", *RULES]]
-    for attack in attacks:
-        of = 0 if attack == HONEST else max_byzantine
-        lines.append([attack, *(f"{scores[of, attack, rule]:.3g}" for rule in RULES)])
-    return lines
-
-
-def show(task: Task, scores: Scores, max_byzantine: int) -> None:
-    """Print the table of a number of Byzantine workers."""
-    head, *lines = table(scores, max_byzantine)
-    shown = Table(title=task.name)
-    for name in head:
-        shown.add_column(name, justify="left" if name == head[0] else "right")
-    for line in lines:
-        shown.add_row(*line)
-    Console().print(shown)
-
-
-def save(found: Sequence[tuple[Task, Scores]], folder: Path) -> None:
-    """The tables as Markdown, and a heat map."""
-    parts = ["# Rules under attack", "", *(__doc__ or "").strip().splitlines()[5:], ""]
-    for task, scores in found:
-        parts += [f"## {task.name[0].upper()}{task.name[1:]}", ""]
-        for max_byzantine in sorted({n for n, *_ in scores} - {0}):
-            head, *lines = table(scores, max_byzantine)
-            parts += [_line(head), _line(["---", *["---:"] * len(RULES)]), *map(_line, lines), ""]
-    parts += [
-        "![Heat map of the scores](attacks.png)",
-        "",
-        "Generated by `python -m benchmarks.aggregation.attack --save FOLDER`.",
-    ]
-    (folder / "attacks.md").write_text("\n".join(parts) + "\n")
-    draw(found, folder / "attacks.png")
-
-
-def _line(cells: Sequence[str]) -> str:
-    return f"| {' | '.join(cells)} |"
-
-
-def draw(found: Sequence[tuple[Task, Scores]], picture: Path) -> None:
-    """Plot the scores under the most attackers, relative to the mean of nine honest learners."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-    from matplotlib.colors import LogNorm
-
-    figure, axes = pyplot.subplots(
-        1, len(found), figsize=(6.2 * len(found), 4.6), layout="constrained", squeeze=False
-    )
-    for (task, scores), axis in zip(found, axes[0], strict=True):
-        max_byzantine, clean = max(n for n, *_ in scores), scores[0, HONEST, "mean"]
-        attacks = list(dict.fromkeys(attack for n, attack, _ in scores if n == max_byzantine))
-        worse = np.array(
-            [[scores[max_byzantine, a, rule] / clean for rule in RULES] for a in attacks]
-        )
-        image = axis.imshow(np.clip(worse, 1, 100), norm=LogNorm(1, 100), cmap="cividis_r")
-        for (y, x), value in np.ndenumerate(worse):
-            colour = "white" if value > 10 else "black"
-            label = f"{value:.3g}" if value < 100 else "> 100"
-            axis.text(x, y, label, ha="center", va="center", fontsize=8, color=colour)
-        axis.set_xticks(range(len(RULES)), list(RULES), rotation=35, ha="right")
-        axis.set_yticks(range(len(attacks)), attacks)
-        axis.set_title(f"{task.name.partition(':')[0]}, {max_byzantine} of {LEARNERS} lie")
-    figure.colorbar(image, ax=axes[0], label="score relative to the mean rule without attack")
-    figure.savefig(picture, dpi=110)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--save", type=Path, metavar="FOLDER", help="output folder for attacks.md and attacks.png"
-    )
-    parser.add_argument("--quick", action="store_true")
-    options = parser.parse_args()
-    if options.save is None:
-        run(quick=options.quick)
-    else:
-        save(trained_all(quick=options.quick), options.save)
-
-
-if __name__ == "__main__":
-    main()

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 
-def timed(work: Callable[[], None]) -> float:
+def timed(work: Callable[[], object]) -> float:
     """Wall seconds of one call."""
     began = time.perf_counter()
     work()

@@ -66,11 +66,15 @@ class Streamed:
         for stage in () if full else self._config["transforms"]["chain"]:
             stage.pop("unroll", None)
 
+    def run(self, *overrides: str) -> Any:
+        """Run the config inline, in a new folder."""
+        out = Path(tempfile.mkdtemp(dir=self._folder), "run")
+        return billow.run(self._config, *overrides, inline=True, out=out)
+
     def train(self, max_steps: int | None = None) -> tuple[Path, Script]:
         """Return the run folder, and the script that does the same amount of work."""
         config = self._config
-        out = self._folder / f"run-{max_steps}"
-        run = billow.run(config, f"limits.max_steps={json.dumps(max_steps)}", inline=True, out=out)
+        run = self.run(f"limits.max_steps={json.dumps(max_steps)}")
         return run.folder, Script(
             task=self._task,
             seed=config["seed"],

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from benchmarks.aggregation import robust_cost
 from benchmarks.common.rows import row, show, timed
 from benchmarks.pipeline import many_learners
 from benchmarks.training.one_gpu import TENSORS, Waiting
@@ -37,6 +38,7 @@ from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
+ROBUST_RANKS = (8, 64)
 STEPS = 20  # fewer than `MEASURE_EVERY`, so that only the group's first is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
@@ -48,6 +50,8 @@ MEMORY_GB_PER_S = 1300.0
 LATENCY_MS = 0.015  # of a small all-reduce, for each doubling of the ranks
 LAUNCH_MS = 0.05  # for the host to post an all-reduce
 OPTIMIZER_MS = 2.5
+HOST_GB_PER_S = 20.0  # between a GPU and its host
+TCP_GB_PER_S = 3.0  # of one learner, with a robust rule
 DDP_LAST_BUCKET = 1 / 16  # of the gradient: 25 MB
 
 
@@ -185,6 +189,17 @@ def estimate(counts: Counts, ranks: int, compute_ms: float, own_ms: float) -> tu
     return step_ms + (checked_ms + validation_ms) / MEASURE_EVERY, ddp_ms
 
 
+def robust_ms(ranks: int) -> float:
+    """Return what the recommended robust setting adds to the passes of a step, for f = 1.
+
+    Its traffic and its time on one core are those of an inline run, scaled to the gradient's size.
+    """
+    cost = robust_cost.measure(ranks, robust_cost.MIXING | {"momentum": 0.8})
+    cpu_ms = cost.cpu_ms * 1e9 * GRADIENT_GB / robust_cost.GRADIENT_BYTES
+    transfers_s = GRADIENT_GB * (2 / HOST_GB_PER_S + cost.gradients_sent / TCP_GB_PER_S)
+    return cpu_ms + 1e3 * transfers_s + OPTIMIZER_MS
+
+
 def coordination_ms(ranks: int, *, quick: bool) -> float:
     """Return the CPU time per step of the busiest process that is not a learner.
 
@@ -221,10 +236,13 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         rows.append(row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls))
         own_ms = host_ms(ranks)
         rows.append(row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms))
+        added_ms = robust_ms(ranks) if ranks in ROBUST_RANKS else None
         for compute_ms in (100, 30):
             ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
             case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
             rows.append(row(f"{case}, learners alone", "ms", ours, "DDP", ddp))
             rows.append(row(case, "ms", max(ours, least_ms), "DDP", ddp))
+            if added_ms is not None:
+                rows.append(row(f"{case}, robust rule", "ms", compute_ms + added_ms, "DDP", ddp))
     show("The collective mean on many ranks", rows, 2)
     return rows

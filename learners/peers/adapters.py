@@ -143,7 +143,10 @@ class ArrayAdapter:
 
     def warm_up(self, example: Any) -> None:
         _, gradient = self._learner.gradient(next(gathered([example])))
-        self._shape = GradientShape(gradient.values.size, gradient.values.size, gradient.buffers)
+        size = gradient.values.size
+        self._shape = GradientShape(size, size - gradient.buffers, gradient.buffers)
+        if isinstance(self._learner, TorchLearner) and self._learner.size == size:
+            self._shape = self._learner.shape  # whose flags are no derivatives either
 
     def repeat(self, example: Any) -> str:
         return ""

@@ -11,11 +11,12 @@ import numpy as np
 from torch import Tensor
 
 from learners.reducers.angles import symmetrise
+from learners.reducers.gram_rules import works_by_column
 from learners.reducers.means import mean_and_gram
+from learners.reducers.pairwise import precise_gram
 from learners.reducers.reducer import all_finite
 from learners.reducers.rules import Mean, protect_statistics
 from workflow.averaging.blocks import Block
-from workflow.averaging.traits import RuleTraits
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -51,7 +52,8 @@ def bucket_ranges(size: int, parameters: int) -> list[tuple[int, int]]:
 def split(first: int, last: int, block: Block, count: int) -> list[Chunk]:
     """Divide a range into at most `count` chunks and assign them to the aggregators."""
     ring = 2 * block.aggregators
-    return split_among(first, last, [ring[i : i + block.replicas] for i in range(count)])
+    starts = [i % len(block.aggregators) for i in range(count)]
+    return split_among(first, last, [ring[i : i + block.replicas] for i in starts])
 
 
 def split_among(first: int, last: int, owners: Sequence[tuple[int, ...]]) -> list[Chunk]:
@@ -94,7 +96,7 @@ class ChunkAggregator:
         from learners.reducers import kernels  # small means do not need numba
 
         height = len(rows) + 1  # the last row is for the result
-        width = COLUMNS if RuleTraits.of(rule).by_column else len(out)
+        width = COLUMNS if works_by_column(rule) else len(out)
         if len(self._stacked) < height * width:
             self._stacked = np.empty(height * width, np.float32)
         gram = np.zeros((height, height))
@@ -107,7 +109,10 @@ class ChunkAggregator:
             if np.shape(values) != result.shape:
                 raise ValueError(f"{rule} returned shape {np.shape(values)}")
             result[:] = values
-            protect_statistics(rule, stacked[:-1], result, buffers=buffers)
+            if buffers is not None:
+                later = len(out) - first - len(result)
+                here = min(max(0, buffers - later), len(result))
+                protect_statistics(rule, stacked[:-1], result, buffers=here)
             stacked[-1] = result
             if measure:
                 kernels.add_products(stacked, gram)
@@ -121,6 +126,12 @@ def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
     if not len(result):
         return np.zeros((len(rows) + 1, len(rows) + 1))
     return mean_and_gram([row.numpy()[part] for row in rows], result)[1]
+
+
+def finite_gram(rows: Sequence[Tensor]) -> Array:
+    """Return the inner products (k, k) of the rows, with zeros for those that are not finite."""
+    gram = precise_gram([row.numpy() for row in rows])
+    return np.where(np.isfinite(gram), gram, 0.0)
 
 
 def is_finite(values: Tensor) -> bool:

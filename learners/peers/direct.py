@@ -2,7 +2,8 @@
 
     gradient chunks -> their aggregators -> rule -> update chunks -> all ranks -> confirmation
 
-A chunk's result depends only on the gradients and their order. The update is therefore bitwise
+A rule that compares whole gradients first gets the sum of the chunks' Gram matrices. Their number
+is fixed, so a result depends only on the gradients and their order. The update is therefore bitwise
 independent of the number of aggregators.
 """
 
@@ -12,6 +13,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +24,10 @@ from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reas
 from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_finite, split
 from learners.peers.equivocation import Equivocator
 from learners.peers.reduction import Compute, Reduction
+from learners.peers.robust.gram_sum import sum_grams
+from learners.peers.robust.momentum import Momentum
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
+from learners.reducers.gram_rules import fit_rule
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import DETECTED_IN_GRAM
 from learners.reducers.rules import Mean
@@ -55,11 +60,13 @@ class DirectAllReduce(Reduction):
 
     Args:
         transport: The connections to the group.
-        rule: Aggregation rule. It is sharded if it works coordinate by coordinate.
+        rule: Aggregation rule. If it is coordinate-wise, each aggregator sends one chunk.
         size: Values per gradient.
         parameters: See `bucket_ranges`.
         voting: Whether to compare digests of the gradients.
         buffers: How many of the last values are changes of buffers.
+        gram_chunks: The number of chunks for any other rule. Several need a `GramRule`.
+        momentum: `reducer.momentum`. Its state is in `residuals`.
     """
 
     def __init__(
@@ -71,6 +78,8 @@ class DirectAllReduce(Reduction):
         parameters: int,
         voting: bool,
         buffers: int = 0,
+        gram_chunks: int = 1,
+        momentum: float = 0.0,
     ) -> None:
         super().__init__()
         self._transport = transport
@@ -79,7 +88,10 @@ class DirectAllReduce(Reduction):
         self._voting = voting
         self._size = size
         self._buffers = buffers
-        overlap = transport.overlaps and RuleTraits.of(rule).by_column
+        self._gram_chunks = max(1, gram_chunks)
+        self._gram: Array | None = None  # of the current step, if the rule needs it
+        self._momentum = Momentum(momentum, parameters) if momentum else None
+        overlap = transport.overlaps and RuleTraits.of(rule).by_column and not momentum
         self._ranges = self._buckets_of(overlap, parameters)
         self._results = transport.allocate(size)  # peers read it while the optimizer uses _update
         self._update = transport.allocate(size)
@@ -97,6 +109,10 @@ class DirectAllReduce(Reduction):
         self._block = block
         self._rule = block.rule or self._configured
         self._traced = self._voting or block.traced
+        self._by_column = RuleTraits.of(self._rule).by_column
+        self._sums_grams = self._gram_chunks > 1 and not self._by_column
+        # A sender could change its shared memory between two passes over a chunk.
+        self._copies_rows = self._traced or self._sums_grams
         pairs = [pair for pair in block.disputes if self._rank in pair]
         self._ignored = {rank for pair in pairs for rank in pair} - {self._rank}
         buckets = [self._split(first, last, block) for first, last in self._ranges]
@@ -113,16 +129,13 @@ class DirectAllReduce(Reduction):
         return bucket_ranges(self._size, parameters) if overlap else [(0, self._size)]
 
     def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
-        count = len(block.aggregators) if self._sharded() else 1
+        count = len(block.aggregators) if self._by_column else self._gram_chunks
         return split(first, last, block, count)
 
     def _buffers_in(self, chunk: Chunk) -> int:
         """Return how many of a chunk's last values are changes of buffers."""
         first_buffer = self._size - self._buffers
         return max(0, chunk.last - max(chunk.first, first_buffer))
-
-    def _sharded(self) -> bool:
-        return RuleTraits.of(self._rule).by_column
 
     def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
         mine = self._buffers_for(self._block.steps[step], self._transport, self._size)
@@ -162,17 +175,20 @@ class DirectAllReduce(Reduction):
         Raises:
             StepRefused: See `StepChecker.check`.
         """
-        self.ready(0, self._size)
         inputs = self._inputs
-        checksum = float(self.checker.checksum())
         squares = None if self._shares_norms() else self.checker.own_squares(inputs, self._own)
+        if self._momentum is not None:  # only now, as a suspect gradient is computed again alone
+            self._momentum.add(self._own, self.residuals)
+        self.ready(0, self._size)
+        checksum = float(self.checker.checksum())
         yield
         rows = self._receive()
+        claims = yield from self._sum_grams(rows)
 
         left_out = frozenset(i for i, c in enumerate(inputs) if c.name in self._rejected)
         rounds = []
         for is_last_round in (False, True):
-            own = yield from self._aggregate(rows, left_out, report)
+            own = self._aggregate(rows, left_out, report)
             shares = self._shares_of_norms(left_out, report) if squares is None else squares
             announced, received, figures = yield from self._gather(own, [*shares, checksum], report)
             rounds.append(announced)
@@ -186,14 +202,15 @@ class DirectAllReduce(Reduction):
             failures = (finding.failure for finding in own.values() if finding.failure)
             report.skipped = next(failures, "rule")
 
-        claims = {}
         if self._traced:  # before the update may overwrite a gradient
-            claims = self._gradient_claims(rows) | self._finding_claims(rounds)
+            claims |= self._gradient_claims(rows) | self._finding_claims(rounds)
         update = None if report.skipped else self._assemble(received, spare)
         if self._traced or self._block.replicas > 1:
             claims |= self._update_claims(update, announced | own)
             yield from confirm(self._all_gather, claims, self._ignored)
         self._check(figures, left_out, report)
+        if self._momentum is not None:
+            self.residuals |= self._momentum.residuals(update, report.rejected)
         return update
 
     def _shares_norms(self) -> bool:
@@ -272,7 +289,7 @@ class DirectAllReduce(Reduction):
     def _buffer(self, i: int, chunk: Chunk) -> Tensor:
         """Return the buffer that receives a chunk of gradient `i`."""
         like = chunk.of(self._update)
-        if not (self._transport.overlaps or self._traced):
+        if not (self._transport.overlaps or self._copies_rows):
             return like  # only its size is used
         if (i, chunk.first) not in self._inbox:
             self._inbox[i, chunk.first] = torch.empty_like(like)
@@ -293,17 +310,27 @@ class DirectAllReduce(Reduction):
         if self._rank in gradient.ranks:
             return chunk.of(self._own[gradient.name])
         row = received[gradient.ranks[0]].pop(0)
-        # Its sender could change shared memory between its use and its hashing.
-        return self._inbox[i, chunk.first].copy_(row) if self._traced else row
+        return self._inbox[i, chunk.first].copy_(row) if self._copies_rows else row
 
     # ------------------------------------------------------------ the update
 
+    def _sum_grams(self, rows: Rows) -> Exchanges[dict[Claim, str]]:
+        """Set `_gram`, and return the digests that confirm it."""
+        self._gram = None
+        if not self._sums_grams:
+            return {}
+        (chunks,) = self._buckets
+        self._gram, claims = yield from sum_grams(
+            self._all_gather, chunks, rows, rank=self._rank, gradients=len(self._inputs)
+        )
+        return claims
+
     def _aggregate(
         self, rows: Rows, left_out: frozenset[int], report: StepReport
-    ) -> Exchanges[dict[Owners, Finding]]:
+    ) -> dict[Owners, Finding]:
         """Write this rank's chunks to `_results`. Their sender also measures inner products."""
         used = [i for i in range(len(self._inputs)) if i not in left_out]
-        rule = yield from self._fit_rule(rows, used)
+        rule = self._rule_for(used) if rows else self._rule
         findings: dict[Owners, Finding] = {}
         report.gram = None
         for chunk, all_rows in rows.items():
@@ -338,10 +365,16 @@ class DirectAllReduce(Reduction):
             failure = "rule: a gradient changed"
         return Finding(frozenset(unusable), failure), products
 
-    def _fit_rule(self, rows: Rows, used: Sequence[int]) -> Exchanges[Rule]:
-        yield from ()
+    def _rule_for(self, used: Sequence[int]) -> Rule:
+        """Return the rule for chunks of these gradients. Any error shows when it is called."""
         rule: Rule = reduce_tolerance(self._rule, len(self._inputs) - len(used))
-        return rule
+        if self._gram is None or not used:
+            return rule
+        try:
+            with np.errstate(all="ignore"):  # the matrix is not confirmed yet
+                return fit_rule(rule, self._gram[np.ix_(used, used)])
+        except ValueError as e:
+            return partial(_fail, e)
 
     def _reduce(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk) -> Array:
         out = chunk.of(self._results)
@@ -422,6 +455,10 @@ class DirectAllReduce(Reduction):
             )
             for owners, chunks in self._chunks.items()
         }
+
+
+def _fail(error: ValueError, gradients: Array) -> Array:
+    raise error
 
 
 def _describe(finding: Finding) -> str:

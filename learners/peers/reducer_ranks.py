@@ -4,23 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from learners.peers.chunks import Chunk, is_finite, split_among
+from learners.peers.chunks import Chunk, split, split_among
 from learners.peers.direct import DirectAllReduce, Finding, Owners, Rows
-from learners.peers.transport import Exchanges
-from learners.reducers import median
 from learners.reducers.angles import gram_matrix
-from learners.reducers.pairwise import centred_gram
-from learners.reducers.rules import weighted_sum
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Contribution, StepReport
-from workflow.protocols import Rule, Weighing
 from workflow.types import Array, Gradient, Update
 
 
@@ -30,33 +24,6 @@ class ReducerPlugin(Protocol):
     def reduce(
         self, step: int, *gradients: Any, **options: Any
     ) -> tuple[Mapping[str, Any], Update]: ...
-
-
-class WeighingAllReduce(DirectAllReduce):
-    """Shards a rule that compares whole gradients, by first summing the chunks' inner products.
-
-    The rounding of that sum depends on the number of aggregators.
-    """
-
-    def _sharded(self) -> bool:
-        return True
-
-    def _fit_rule(self, rows: Rows, used: Sequence[int]) -> Exchanges[Rule]:
-        rule = yield from super()._fit_rule(rows, used)
-        if not isinstance(rule, Weighing) or not used:
-            return rule
-        gram = np.zeros((len(used), len(used)))
-        for all_rows in rows.values():
-            if all(is_finite(all_rows[i]) for i in used):  # otherwise this round is discarded
-                stacked = np.stack([all_rows[i].numpy() for i in used])
-                gram += centred_gram(stacked, median(stacked))
-        grams, _ = yield from self._all_gather(gram.ravel())
-        total = grams.sum(axis=0).reshape(gram.shape)
-        return partial(_weigh, rule, total)
-
-
-def _weigh(rule: Weighing, gram: Array, gradients: Array) -> Array:
-    return weighted_sum(gradients, rule.weights(gram))
 
 
 @dataclass(frozen=True)
@@ -86,8 +53,8 @@ class PluginAllReduce(DirectAllReduce):
     def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
         return [(0, self._size)]
 
-    def _sharded(self) -> bool:
-        return False
+    def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
+        return split(first, last, block, 1)
 
     def _shares_norms(self) -> bool:
         return False
@@ -98,8 +65,7 @@ class PluginAllReduce(DirectAllReduce):
 
     def _aggregate(
         self, rows: Rows, left_out: frozenset[int], report: StepReport
-    ) -> Exchanges[dict[Owners, Finding]]:
-        yield from ()
+    ) -> dict[Owners, Finding]:
         for chunk, all_rows in rows.items():
             if chunk.owners not in self._findings:
                 result = self._call(chunk, [row.numpy() for row in all_rows])
@@ -159,8 +125,7 @@ class ShardedPluginAllReduce(PluginAllReduce):
 
     def _aggregate(
         self, rows: Rows, left_out: frozenset[int], report: StepReport
-    ) -> Exchanges[dict[Owners, Finding]]:
-        yield from ()
+    ) -> dict[Owners, Finding]:
         for chunk, all_rows in rows.items():
             first = self._findings.get(chunk.owners)
             if first is not None and left_out <= first.unusable:

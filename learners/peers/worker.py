@@ -29,7 +29,7 @@ from learners.peers.gathered_mean import MAX_VALUES, GatheredMean
 from learners.peers.in_process import InProcessTransport
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.overlap import Ready
-from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce, WeighingAllReduce
+from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce
 from learners.peers.reduction import Compute, Reduction
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
@@ -46,6 +46,7 @@ from learners.peers.transport import (
 from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
+from learners.runtime.gpu_use import GpuSampler
 from workflow import plugins
 from workflow.arrays.digests import digest_of
 from workflow.averaging import schemes, step_table
@@ -102,7 +103,8 @@ class Aggregation:
         voting: Whether several learners compute each gradient.
         exact: Whether their gradients must be bitwise equal.
         compression: Sparsifies the gradients.
-        weighing: Whether several reducers share a rule that compares whole gradients, such as Krum.
+        gram_chunks: See `DirectAllReduce`.
+        momentum: `reducer.momentum`.
         plugin: Whether the reducers call a `reducer.use` class.
         sharded_plugin: Whether each of them calls it with one chunk of the gradients.
         optimizer: The optimizer plug-in, for its shards.
@@ -116,7 +118,8 @@ class Aggregation:
     voting: bool = False
     exact: bool = False
     compression: Compression | None = None
-    weighing: bool = False
+    gram_chunks: int = 1
+    momentum: float = 0.0
     plugin: bool = False
     sharded_plugin: bool = False
     optimizer: Optimizer | None = None
@@ -175,6 +178,7 @@ class Worker:
         self._shard_attack = shard_attack
         self._equivocation = equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
+        self._gpu = GpuSampler(self._learner.device if self._learner else torch.device("cpu"))
 
         # Of the current group:
         self._transport: Transport | None = None
@@ -273,6 +277,7 @@ class Worker:
         if self._equivocation:
             buffers += count
         messages = 64 * (count + 1) * (count + group.size) + 8 * MAX_VALUES
+        messages += 8 * self._aggregation.gram_chunks * count * (count + 1)
         capacity = buffers * (shape.size + ALIGN) + messages
 
         def listen() -> Any:
@@ -337,8 +342,6 @@ class Worker:
             kind = ShardedPluginAllReduce
         elif settings.plugin:
             kind = PluginAllReduce
-        elif settings.weighing:
-            kind = WeighingAllReduce
         elif settings.plain and type(settings.rule) is Mean and is_local and is_small:
             kind = GatheredMean
         reduction = kind(
@@ -348,6 +351,8 @@ class Worker:
             size=self._shape.size,
             parameters=self._shape.parameters,
             buffers=self._shape.buffers,
+            gram_chunks=settings.gram_chunks,
+            momentum=settings.momentum,
         )
         if isinstance(reduction, PluginAllReduce):
             reduction.plugin = self.wrapped
@@ -507,7 +512,7 @@ class Worker:
             total_s=time.perf_counter() - began,
             overhead_s=saving_s + time.perf_counter() - stopped,
             working_s=self._busy_s + stopped - self._resumed_at - transport.waited_s,
-            events=transport.events(),
+            events=transport.events() + self._gpu.events(),
         )
         if reports and result.goes_on(len(block.steps)):
             self._finished = block.number
@@ -550,6 +555,7 @@ class Worker:
         self._checker.first_step = min(block.steps, default=0)
         reduction.checker = self._checker
         reduction.carried = None if self._aggregation.compression is None else self._carried
+        reduction.residuals = self._carried
         reduction.prepare(block)
 
     def _step(

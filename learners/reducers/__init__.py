@@ -2,7 +2,7 @@
 
 To set options, write `rule: {use: learners.reducers:TrimmedMean, trim: 2}`. A rule's
 `max_byzantine` or `trim` option is the number of Byzantine workers it tolerates; the presets here
-use 1.
+use 1, or `reducer.max_byzantine`.
 """
 
 from learners.reducers.centres import CentredClipping, GeometricMedian

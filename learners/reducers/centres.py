@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from learners.reducers.pairwise import medoid_centred_gram, squared_distances
-from learners.reducers.rules import byzantine_ratio, check_gradient_count, weighted_sum
+from learners.reducers.gram_rules import WeighingRule
+from learners.reducers.rules import byzantine_ratio
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.types import Array
@@ -18,17 +18,12 @@ SMOOTH = 1e-6  # distance floor, relative to the median distance
 
 
 @dataclass(frozen=True)
-class GeometricMedian:
+class GeometricMedian(WeighingRule):
     """The point that minimises the sum of distances to the gradients.
 
     Smoothed Weiszfeld iteration (Pillutla et al. 2022, arXiv 1912.13445) is run to convergence. The
     result is a weighted mean whose weights depend only on the Gram matrix.
     """
-
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=0, rule=self)
-        gram = medoid_centred_gram(gradients, squared_distances(gradients))
-        return weighted_sum(gradients, self.weights(gram))
 
     def weights(self, gram: Array) -> Array:
         return median_weights(gram)
@@ -38,7 +33,7 @@ class GeometricMedian:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CentredClipping:
+class CentredClipping(WeighingRule):
     """Start at the geometric median and move by the mean clipped difference to the gradients.
 
     Karimireddy et al. 2021 (arXiv 2012.10333) start at the previous update and use an absolute
@@ -56,12 +51,6 @@ class CentredClipping:
         at_most(self, MAX_REPEATS, "rounds")
         if self.radius <= 0 or self.rounds < 1:
             raise ConfigError(f"CentredClipping requires radius > 0, rounds >= 1, got {self}.")
-
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=0, rule=self)
-        return weighted_sum(
-            gradients, self.weights(medoid_centred_gram(gradients, squared_distances(gradients)))
-        )
 
     def weights(self, gram: Array) -> Array:
         weights = median_weights(gram)

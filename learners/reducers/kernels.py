@@ -1,9 +1,7 @@
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
 """Compiled, cache-blocked loops over gradients.
 
-Differences are taken in float32 before squaring. This avoids cancellation between nearly equal
-gradients, and a huge Byzantine gradient cannot reduce the precision of other distances. Sums over
-BLOCK values are accumulated in float64.
+Sums over a block of values are accumulated in float64.
 """
 
 from __future__ import annotations
@@ -15,60 +13,15 @@ from numba.extending import intrinsic
 
 BLOCK = 1024  # gradient values per block
 GRADIENTS = types.Array(types.float32, 2, "C", readonly=True)
-GROUPS = types.int64[:, ::1]
+MATRIX = types.float32[:, ::1]
 ADDRESSES = types.uintp[::1]
 WEIGHTS = types.float64[::1]
 REORDER = {"reassoc", "contract", "nsz"}  # fastmath flags needed for vectorisation
 
 
 @njit(fastmath=REORDER)
-def _squared_distance(a, b):
-    total = np.float32(0)
-    for i in range(len(a)):
-        way = a[i] - b[i]
-        total += way * way
-    return total
-
-
-@njit(fastmath=REORDER)
-def _four_squared_distances(a, b, c, d, e):
-    to_b = to_c = to_d = to_e = np.float32(0)
-    for i in range(len(a)):
-        b_way, c_way, d_way, e_way = a[i] - b[i], a[i] - c[i], a[i] - d[i], a[i] - e[i]
-        to_b += b_way * b_way
-        to_c += c_way * c_way
-        to_d += d_way * d_way
-        to_e += e_way * e_way
-    return to_b, to_c, to_d, to_e
-
-
-@njit([types.void(GRADIENTS, types.float64[:, ::1])], cache=True)
-def add_squared_distances(gradients, squared):
-    """Add the squared distances of gradients (k, d) to the lower triangle of `squared`."""
-    k, size = gradients.shape
-    for begin in range(0, size, BLOCK):
-        end = min(begin + BLOCK, size)
-        for i in range(k):
-            mine = gradients[i, begin:end]
-            for j in range(0, i - i % 4, 4):
-                a, b, c, d = _four_squared_distances(
-                    mine,
-                    gradients[j, begin:end],
-                    gradients[j + 1, begin:end],
-                    gradients[j + 2, begin:end],
-                    gradients[j + 3, begin:end],
-                )
-                squared[i, j] += a
-                squared[i, j + 1] += b
-                squared[i, j + 2] += c
-                squared[i, j + 3] += d
-            for j in range(i - i % 4, i):
-                squared[i, j] += _squared_distance(mine, gradients[j, begin:end])
-
-
-@njit(fastmath=REORDER)
 def _four_products(a, b, c, d, e):
-    by_b = by_c = by_d = by_e = np.float32(0)
+    by_b = by_c = by_d = by_e = a.dtype.type(0)
     for i in range(len(a)):
         by_b += a[i] * b[i]
         by_c += a[i] * c[i]
@@ -79,7 +32,7 @@ def _four_products(a, b, c, d, e):
 
 @njit(fastmath=REORDER)
 def _product(a, b):
-    total = np.float32(0)
+    total = a.dtype.type(0)
     for i in range(len(a)):
         total += a[i] * b[i]
     return total
@@ -189,40 +142,59 @@ def add_products(rows, gram):
         _add_products(addresses, begin, min(begin + BLOCK, rows.shape[1]), gram)
 
 
-@njit(fastmath={"contract"})
-def _add_four(total, share, a, b, c, d):
-    for i in range(len(total)):
-        total[i] = total[i] + share * a[i] + share * b[i] + share * c[i] + share * d[i]
+@njit
+def _copy_padded(values, out):
+    for i in range(len(values)):
+        out[i] = values[i]
+    out[len(values) :] = 0
 
 
-@njit(fastmath={"contract"})
-def _add(total, share, a):
-    for i in range(len(total)):
-        total[i] += share * a[i]
+@njit([types.void(ADDRESSES, types.int64, types.float64[:, ::1])], cache=True)
+def add_precise_products(addresses, size, gram):
+    """Like `add_products`, with float64 products of the `size` values at each address."""
+    wide = np.zeros((len(addresses) + 3, BLOCK // 4))  # spare rows complete each group of four
+    for begin in range(0, size, wide.shape[1]):
+        end = min(begin + wide.shape[1], size)
+        for i in range(len(addresses)):
+            _copy_padded(_block(addresses[i], begin, end), wide[i])
+            for j in range(0, i + 1, 4):
+                products = _four_products(wide[i], wide[j], wide[j + 1], wide[j + 2], wide[j + 3])
+                for n in range(min(4, i + 1 - j)):
+                    gram[i, j + n] += products[n]
 
 
-@njit([types.void(GRADIENTS, types.int64, types.int64, GROUPS, types.float32[:, ::1])], cache=True)
-def put_means(gradients, first_column, last_column, groups, means):
-    """Write the mean of the gradients in each row of `groups` to `means` (g, columns).
+@njit
+def _put_combination(gradients, begin, end, weights, total):
+    total[:] = 0
+    rows = np.flatnonzero(weights)
+    last = len(rows) - len(rows) % 4
+    for n in range(0, last, 4):
+        a, b, c, d = rows[n : n + 4]
+        _add_shares(
+            total,
+            (weights[a], weights[b], weights[c], weights[d]),
+            gradients[a, begin:end],
+            gradients[b, begin:end],
+            gradients[c, begin:end],
+            gradients[d, begin:end],
+        )
+    for row in rows[last:]:
+        _add_share(total, weights[row], gradients[row, begin:end])
 
-    Values are scaled before they are added, to avoid overflow.
+
+@njit(
+    [types.void(GRADIENTS, types.int64, types.int64, MATRIX, types.int64[::1], MATRIX)], cache=True
+)
+def put_combinations(gradients, first_column, last_column, matrix, first_equal, out):
+    """Write some columns of `matrix @ gradients` to `out`, adding in order and in float32.
+
+    `first_equal` names, for each row of the matrix, the first one that has the same values.
     """
-    share = np.float32(1 / groups.shape[1])
     for begin in range(first_column, last_column, BLOCK):
         end = min(begin + BLOCK, last_column)
-        for g in range(len(groups)):
-            total = means[g, begin - first_column : end - first_column]
-            total[:] = 0
-            group = groups[g]
-            last = len(group) - len(group) % 4
-            for n in range(0, last, 4):
-                _add_four(
-                    total,
-                    share,
-                    gradients[group[n], begin:end],
-                    gradients[group[n + 1], begin:end],
-                    gradients[group[n + 2], begin:end],
-                    gradients[group[n + 3], begin:end],
-                )
-            for n in range(last, len(group)):
-                _add(total, share, gradients[group[n], begin:end])
+        columns = slice(begin - first_column, end - first_column)
+        for row in range(len(matrix)):
+            if first_equal[row] < row:
+                _copy_padded(out[first_equal[row]][columns], out[row][columns])
+            else:
+                _put_combination(gradients, begin, end, matrix[row], out[row][columns])

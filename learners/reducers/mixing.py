@@ -7,20 +7,18 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Callable
 from dataclasses import dataclass, is_dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from learners.reducers.angles import gram_matrix, lengths
-from learners.reducers.pairwise import check_finite, squared_distances
+from learners.reducers.gram_rules import GramRule, after_combining
+from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import (
     BLOCK,
     Tolerant,
     check_gradient_count,
-    mean_of_rows,
-    weighted_sum,
 )
 from workflow.averaging.traits import declared_tolerances
 from workflow.errors import ConfigError
@@ -28,11 +26,9 @@ from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
 from workflow.types import Array
 
-MARKS = 4096  # approximate number of gradient values hashed to choose a bucket
-
 
 @dataclass(frozen=True, kw_only=True)
-class NearestNeighbourMixing(Tolerant):
+class NearestNeighbourMixing(Tolerant, GramRule):
     """Replace each gradient with the mean of its k - f nearest, including itself.
 
     This gives rules optimal robustness on heterogeneous data (Allouah et al. 2023, arXiv
@@ -46,21 +42,13 @@ class NearestNeighbourMixing(Tolerant):
     rule: Rule
     max_byzantine: int
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        from learners.reducers import kernels  # numba; see pairwise.py
-
-        given = np.ascontiguousarray(gradients, dtype=np.float32)
-        order = np.argsort(squared_distances(given), axis=1, kind="stable")
-        nearest = np.ascontiguousarray(order[:, : len(gradients) - self.max_byzantine])
-        if getattr(self.rule, "of_sums", False):  # a mean of means is one weighted sum
-            counts = np.bincount(nearest.ravel(), minlength=len(gradients))
-            return weighted_sum(given, counts, over=nearest.size)
-
-        def put(begin: int, end: int, block: Array) -> None:
-            kernels.put_means(given, begin, end, nearest, block)
-
-        return aggregate_transformed((len(gradients), gradients.shape[1]), put, self.rule)
+    def for_gram(self, gram: Array) -> Rule:
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
+        count = len(gram) - self.max_byzantine
+        nearest = np.argsort(distances_from_gram(gram), axis=1, kind="stable")[:, :count]
+        matrix = np.zeros(gram.shape)
+        np.put_along_axis(matrix, nearest, 1 / count, axis=1)
+        return after_combining(matrix, self.rule, gram)
 
     def kappa(self, gradients: int, max_byzantine: int) -> float:
         if max_byzantine > self.max_byzantine:
@@ -74,10 +62,10 @@ class NearestNeighbourMixing(Tolerant):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bucketing:
+class Bucketing(GramRule):
     """Average the gradients in buckets (Karimireddy et al. 2022, arXiv 2006.09365).
 
-    Buckets are chosen by hashing the gradients, so they are pseudo-random in each step and
+    Buckets are chosen by hashing the gradients' norms, so they are pseudo-random in each step and
     independent of arrival order. When combining pre-aggregation steps, make this the outermost.
 
     Attributes:
@@ -94,21 +82,17 @@ class Bucketing:
         if self.size < 1:
             raise ConfigError(f"Bucketing.size must be at least 1, got {self.size}.")
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=0, rule=self)
-        some = gradients[:, :: max(1, gradients.shape[1] // MARKS)]
-        order = np.argsort([zlib.crc32(row.tobytes()) for row in some], kind="stable")
-        buckets = [order[i : i + self.size] for i in range(0, len(order), self.size)]
-
-        def put(begin: int, end: int, block: Array) -> None:
-            for row, bucket in zip(block, buckets, strict=True):
-                row[:] = mean_of_rows(gradients[bucket, begin:end])
-
-        return aggregate_transformed((len(buckets), gradients.shape[1]), put, self.rule)
+    def for_gram(self, gram: Array) -> Rule:
+        digits = np.frexp(gram.diagonal())[0].astype(np.float32)  # without the sum's rounding
+        hashes = np.array([zlib.crc32(one.tobytes()) for one in digits])
+        order = np.lexsort((gram.diagonal(), hashes))
+        members = np.zeros((math.ceil(len(gram) / self.size), len(gram)))
+        members[np.arange(len(gram)) // self.size, order] = 1
+        return after_combining(members / members.sum(axis=1, keepdims=True), self.rule, gram)
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdaptiveClipping(Tolerant):
+class AdaptiveClipping(Tolerant, GramRule):
     """Clip the largest gradients (Allouah et al. 2024, arXiv 2405.14432, "ARC").
 
     The floor(2f (k - f) / k) largest are clipped to the norm of the next one.
@@ -121,40 +105,13 @@ class AdaptiveClipping(Tolerant):
     rule: Rule
     max_byzantine: int
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        k = len(gradients)
-        length = np.array([euclidean_norm(gradient) for gradient in gradients])
-        if not np.isfinite(length).all():
-            check_finite(gradients)
+    def for_gram(self, gram: Array) -> Rule:
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
+        k = len(gram)
+        length = lengths(gram)
         longest = np.sort(length)[k - 1 - 2 * self.max_byzantine * (k - self.max_byzantine) // k]
-        long = np.flatnonzero(length > longest)
-        scale = (longest / length[long]).astype(np.float32)[:, None]
-
-        def put(begin: int, end: int, block: Array) -> None:
-            block[:] = gradients[:, begin:end]
-            block[long] *= scale
-
-        return aggregate_transformed((k, gradients.shape[1]), put, self.rule)
-
-
-def aggregate_transformed(
-    shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule
-) -> Array:
-    """Apply a rule to gradients (k, d) whose columns `put(begin, end, block)` writes.
-
-    A coordinate-wise rule runs block by block, so the full array is never materialised.
-    """
-    rows, size = shape
-    width = min(BLOCK, size) if getattr(rule, "by_column", False) else size
-    block = np.empty((rows, width), dtype=np.float32)
-    updates = []
-    for begin in range(0, size, width):
-        if size - begin < width:
-            block = np.empty((rows, size - begin), dtype=np.float32)
-        put(begin, begin + block.shape[1], block)
-        updates.append(rule(block))
-    return np.concatenate(updates)
+        scale = np.divide(longest, length, out=np.ones(k), where=length > longest)
+        return after_combining(np.diag(scale), self.rule, gram)
 
 
 def euclidean_norm(gradient: Array) -> float:

@@ -9,26 +9,27 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from itertools import combinations
-from typing import Any
+from typing import ClassVar
 
 import numpy as np
 
-from learners.reducers.pairwise import distances_from_gram, squared_distances
+from learners.reducers.gram_rules import Combined, GramRule, WeighingRule
+from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import (
     Tolerant,
     byzantine_ratio,
     check_gradient_count,
     mean_around_median,
-    weighted_sum,
 )
 from workflow.errors import DataError
+from workflow.protocols import Rule
 from workflow.types import Array
 
 SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches
 
 
 @dataclass(frozen=True, kw_only=True)
-class Krum(Tolerant):
+class Krum(Tolerant, WeighingRule):
     """Select the gradient that is closest to its k - f nearest, including itself.
 
     See Blanchard et al. 2017. The neighbour count follows Allouah et al. 2023 (arXiv 2302.01772),
@@ -39,13 +40,6 @@ class Krum(Tolerant):
     """
 
     max_byzantine: int
-
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        return np.array(
-            gradients[rank_by_score(squared_distances(gradients), self.max_byzantine)[0]],
-            np.float32,
-        )
 
     def weights(self, gram: Array) -> Array:
         check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
@@ -59,20 +53,8 @@ class Krum(Tolerant):
         )
 
 
-class _Averaging(Tolerant):
-    _chosen: Any  # gives the weights for squared distances
-
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        return weighted_sum(gradients, self._chosen(squared_distances(gradients)))
-
-    def weights(self, gram: Array) -> Array:
-        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
-        return np.asarray(self._chosen(distances_from_gram(gram)))
-
-
 @dataclass(frozen=True, kw_only=True)
-class MultiKrum(_Averaging):
+class MultiKrum(Tolerant, WeighingRule):
     """Average the k - f gradients with the best Krum scores. Requires k > 2f.
 
     Attributes:
@@ -81,7 +63,9 @@ class MultiKrum(_Averaging):
 
     max_byzantine: int
 
-    def _chosen(self, squared: Array) -> Array:
+    def weights(self, gram: Array) -> Array:
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
+        squared = distances_from_gram(gram)
         best = rank_by_score(squared, self.max_byzantine)[: len(squared) - self.max_byzantine]
         return _equal(best, len(squared))
 
@@ -91,7 +75,7 @@ class MultiKrum(_Averaging):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bulyan(Tolerant):
+class Bulyan(Tolerant, GramRule):
     """Select k - 2f gradients by repeated Krum, then average around their median.
 
     In each coordinate, the 2f values farthest from the median are dropped. Requires k >= 4f + 3
@@ -103,20 +87,32 @@ class Bulyan(Tolerant):
 
     max_byzantine: int
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=4 * self.max_byzantine + 2, rule=self)
-        squared = squared_distances(gradients)
-        left = np.arange(len(gradients))
+    def for_gram(self, gram: Array) -> Rule:
+        check_gradient_count(gram, more_than=4 * self.max_byzantine + 2, rule=self)
+        squared = distances_from_gram(gram)
+        left = np.arange(len(gram))
         chosen: list[int] = []
-        while len(chosen) < len(gradients) - 2 * self.max_byzantine:
+        while len(chosen) < len(gram) - 2 * self.max_byzantine:
             best = rank_by_score(squared[np.ix_(left, left)], self.max_byzantine)[0]
             chosen.append(int(left[best]))
             left = np.delete(left, best)
-        return mean_around_median(gradients[np.sort(chosen)], without=2 * self.max_byzantine)
+        selection = np.eye(len(gram))[np.sort(chosen)]
+        return Combined(selection, _AroundMedian(without=2 * self.max_byzantine))
 
 
 @dataclass(frozen=True, kw_only=True)
-class MinimumDiameter(_Averaging):
+class _AroundMedian:
+    """Unlike `MeanAroundMedian`, it may drop most of the values."""
+
+    by_column: ClassVar[bool] = True
+    without: int
+
+    def __call__(self, gradients: Array) -> Array:
+        return mean_around_median(gradients, without=self.without)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MinimumDiameter(Tolerant, WeighingRule):
     """Average the subset of k - f gradients with the smallest diameter (MDA).
 
     Ties go to the smallest sum of squared distances. The search is exhaustive and raises DataError
@@ -128,7 +124,9 @@ class MinimumDiameter(_Averaging):
 
     max_byzantine: int
 
-    def _chosen(self, squared: Array) -> Array:
+    def weights(self, gram: Array) -> Array:
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
+        squared = distances_from_gram(gram)
         keep = len(squared) - self.max_byzantine
         if (sets := math.comb(len(squared), keep)) > SUBSETS:
             raise DataError(

@@ -1,38 +1,27 @@
-"""Pairwise gradient distances for the distance-based rules.
-
-These rules derive their weights from distances alone. However many iterations that takes, the
-gradients are read only twice: for the distances and for the weighted sum.
-"""
+"""The inner products and distances of gradients, from which rules decide."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
-from learners.reducers.rules import BLOCK
+from learners.reducers.rules import row_addresses
 from workflow.errors import DataError
 from workflow.types import Array
 
-FAR = 100  # above this multiple of the median, differences of squared distances lose precision
 
+def precise_gram(gradients: Array | Sequence[Array]) -> Array:
+    """Return the Gram matrix (k, k) of contiguous float32 gradients, computed in float64.
 
-def squared_distances(gradients: Array) -> Array:
-    """Return the squared distances (k, k) between gradients (k, d), in float64.
-
-    Values that differ by less than 1e-22 count as equal.
-
-    Raises:
-        DataError: A value is not finite.
+    It cannot overflow, and gives distances about as precisely as float32 holds the gradients. A
+    huge or non-finite gradient affects only its own row and column.
     """
     from learners.reducers import kernels  # imported lazily: simpler rules do not need numba
 
-    squared = np.zeros((len(gradients), len(gradients)))
-    kernels.add_squared_distances(np.ascontiguousarray(gradients, dtype=np.float32), squared)
-    too_far = np.argwhere(~np.isfinite(squared))
-    if len(too_far):
-        check_finite(gradients)
-    for i, j in too_far:  # the squares overflowed float32
-        squared[i, j] = centred_gram(gradients[i : i + 1], gradients[j])[0, 0]
-    return squared + squared.T
+    lower = np.zeros((len(gradients), len(gradients)))
+    kernels.add_precise_products(row_addresses(gradients), len(gradients[0]), lower)
+    return lower + np.tril(lower, -1).T
 
 
 def distances_from_gram(gram: Array) -> Array:
@@ -43,23 +32,15 @@ def distances_from_gram(gram: Array) -> Array:
     return np.asarray(squared)
 
 
-def centred_gram(gradients: Array, centre: Array) -> Array:
-    """Return the Gram matrix (k, k) of the gradients minus `centre`, computed in float64."""
-    gram = np.zeros((len(gradients), len(gradients)))
-    for begin in range(0, gradients.shape[1], BLOCK):
-        block = gradients[:, begin : begin + BLOCK].astype(np.float64)
-        block -= centre[begin : begin + BLOCK]
-        gram += block @ block.T
-    return gram
-
-
-def medoid_centred_gram(gradients: Array, squared: Array) -> Array:
-    """Return the Gram matrix (k, k) centred on the most central gradient."""
-    middle = int(np.median(squared, axis=1).argmin())
-    away = squared[middle]
-    if away.max() > FAR * np.median(away):
-        return centred_gram(gradients, gradients[middle])
-    return np.asarray((np.add.outer(away, away) - squared) / 2)
+def recentred(gram: Array) -> Array:
+    """Return the Gram matrix (k, k) of the gradients minus the most central one."""
+    squared = distances_from_gram(gram)
+    middle = np.median(squared, axis=1).argmin()
+    centred = gram - np.add.outer(gram[middle], gram[middle]) + gram[middle, middle]
+    np.fill_diagonal(centred, squared[middle])
+    is_middle = squared[middle] == 0
+    centred[is_middle] = centred[:, is_middle] = 0
+    return np.asarray(centred)
 
 
 def check_finite(gradients: Array) -> None:

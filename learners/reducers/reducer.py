@@ -139,7 +139,8 @@ class Reducer:
         """
         applied = reduce_tolerance(rule or self._rule, rejected)
         measured = gradient_stats(names, gram, applied, has_update=True)
-        return {"suspects": self.record_agreement(step, measured["agreement"]), **measured}
+        judged = measured["cosines" if self._suspicion.to_update else "agreement"]
+        return {"suspects": self.record_agreement(step, judged), **measured}
 
     def record_agreement(self, step: int, agreement: Mapping[str, float]) -> dict[str, str]:
         """Record the `agreement` of a step's gradients, and return the suspects among them."""

@@ -239,7 +239,8 @@ def weighted_sum(gradients: Array, weights: Array, *, over: float = 1.0) -> Arra
 
     given, update = _prepare_buffers(gradients)
     weights = np.broadcast_to(np.asarray(weights, np.float64), len(given)).copy()
-    kernels.put_sum(row_addresses(given), weights, over, update)
+    used = weights != 0
+    kernels.put_sum(row_addresses(given)[used], weights[used], over, update)
     return update
 
 

@@ -23,11 +23,14 @@ class Suspicion:
         steps: Window length. Learners with a shorter history are never flagged.
         share: Fraction of the window in which the learner must oppose the others.
         margin: A cosine below -margin counts as opposing.
+        to_update: Whether the cosines are those to the update. The residuals of momentum sum to
+            about zero, so honest learners then seem to oppose each other.
     """
 
     steps: int = 30
     share: float = 0.9
     margin: float = 0.05
+    to_update: bool = False
 
     def __post_init__(self) -> None:
         if self.steps < 1 or not 0.5 < self.share <= 1 or not 0 <= self.margin < 1:

@@ -23,6 +23,7 @@ from learners.learner import TorchLearner
 from learners.peers import worker
 from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, Stuck
+from tests.support.robust import falsify_gram
 from tests.support.runs import small_config
 from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import snapshot
@@ -89,6 +90,19 @@ LATER_OPTIONS = {
     "meshes of replicas": (1, ("reducer.replicas=3", "reducer.count=3", MESH)),
 }
 QUIET_SEEDS = 2_000_000  # from here on, one learner has one of `defects.QUIET`
+DIVIDED_SEEDS = 3_000_000  # from here on, the rule compares whole gradients
+MIXING = ("reducer.rule=mixed_trimmed_mean", "reducer.max_byzantine=1")
+DIVIDED_OPTIONS = {
+    "mixing": (4, MIXING),
+    "mixing, momentum": (4, (*MIXING, "reducer.momentum=0.8")),
+    "mixing on reducers": (4, (*MIXING, "reducer.count=2")),
+    "mixing on replicas": (4, (*MIXING, "reducer.count=2", "reducer.replicas=3")),
+    "geometric median": (3, ("reducer.rule=geometric_median",)),
+    "mixing, momentum with NaN": (4, (*MIXING, "reducer.momentum=0.8", ATTACK("NotANumber"))),
+    "mixing with equivocation": (4, (*MIXING, ATTACK("Equivocate"))),
+    "mixing with a false Gram matrix": (4, MIXING),
+    "mixing, momentum with a false Gram matrix": (4, (*MIXING, "reducer.momentum=0.8")),
+}
 COLLECTIVE = "cluster.scheme=gloo_collective"
 
 
@@ -165,7 +179,7 @@ class Schedule:
 
 
 def is_robust(option):
-    return "median" in option or "trimmed" in option
+    return "median" in option or "trimmed" in option or option in DIVIDED_OPTIONS
 
 
 def draw_defect(rng, option, learners):
@@ -189,8 +203,13 @@ def draw(seed):
     if seed < QUIET_SEEDS:
         options = ["mean", "mean", *OPTIONS] if seed < LATER_SEEDS else [*LATER_OPTIONS]
         return draw_schedule(seed, rng, rng.choice(options))
-    without_attack = [name for name in OPTIONS | LATER_OPTIONS if "with" not in name]
-    option = rng.choice(8 * ["mean"] + without_attack)
+    if seed >= DIVIDED_SEEDS:
+        option = rng.choice([*DIVIDED_OPTIONS])
+        if "with" in option or rng.random() < 0.7:
+            return draw_schedule(seed, rng, option)
+    else:
+        without_attack = [name for name in OPTIONS | LATER_OPTIONS if "with" not in name]
+        option = rng.choice(8 * ["mean"] + without_attack)
     schedule = draw_schedule(seed, rng, option, fewest=2)
     learners = count_of(schedule)
     defect = defects.Defect(
@@ -216,7 +235,7 @@ def count_of(schedule):
 
 
 def draw_schedule(seed, rng, option, fewest=1):
-    least, settings = (OPTIONS | LATER_OPTIONS)[option]
+    least, settings = (OPTIONS | LATER_OPTIONS | DIVIDED_OPTIONS)[option]
     learners = rng.randint(max(least, fewest), 5)
     parts = learners if is_robust(option) else rng.randint(1, 3)
     work = (
@@ -301,6 +320,8 @@ def execute(schedule, place):
         patch.setattr(snapshot, "ThreadPoolExecutor", Immediate)
         patch.setattr(TorchLearner, "evaluate", counting_steps(TorchLearner.evaluate))
         patch.setattr("secrets.token_hex", lambda: str(schedule.seed))
+        if "false Gram" in schedule.option:
+            falsify_gram(patch, lambda group: group.members[group.rank] == 0, np.flip)
         if defect:
             cluster.injector = defects.Injector(defect, cluster)
             cluster.injector.install(patch)
@@ -372,6 +393,8 @@ def check_blame(schedule, summary, events):
         faulty |= {e["learner"] for e in events if "it raised a GPU error" in e.get("why", "")}
     excluded = {e["learner"] for e in events if e["event"] in ("learner/excluded", "vote/excluded")}
     assert set(summary["suspects"]) <= faulty, summary["suspects"]
+    if "false Gram" in schedule.option and not (schedule.faults or defect):
+        assert set(summary["suspects"]) == faulty, "the liar was not named"
     assert excluded <= faulty, f"{excluded} were excluded"
     assert not [e for e in events if e["event"] == "reducer/excluded"], "a reducer was excluded"
     if not schedule.faults and (not defect or defect.kind in (*defects.EVERYWHERE, "slow")):

@@ -11,6 +11,8 @@ import pytest
 from tests.simulation import defects
 from tests.simulation.schedules import (
     COLLECTIVE,
+    DIVIDED_OPTIONS,
+    DIVIDED_SEEDS,
     LATER_OPTIONS,
     LATER_SEEDS,
     QUIET_SEEDS,
@@ -52,6 +54,13 @@ def test_quiet_faults_under_each_way_to_aggregate(kind):
 def test_schedules_of_the_later_options(option):
     seeds = (seed for seed in count(LATER_SEEDS) if draw(seed).option == option)
     for seed in islice((seed for seed in seeds if draw(seed).faults), 2):
+        check(seed)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("option", DIVIDED_OPTIONS)
+def test_schedules_of_divided_rules(option):
+    for seed in islice((seed for seed in count(DIVIDED_SEEDS) if draw(seed).option == option), 3):
         check(seed)
 
 

@@ -56,6 +56,7 @@ class ClaimKind(enum.Enum):
     """What is hashed, in the order in which the values arise in a step."""
 
     GRADIENT = enum.auto()
+    GRAM = enum.auto()  # the inner products within a chunk
     FINDINGS = enum.auto()  # the gradients that an aggregator called unusable
     UPDATE = enum.auto()
 
@@ -65,7 +66,7 @@ class Claim(NamedTuple):
 
     kind: ClaimKind
     owners: tuple[int, ...]  # the ranks that aggregate these values
-    position: int = 0  # of a gradient among those of its step
+    position: int = 0  # of a gradient among those of its step, or of the chunk of a GRAM
 
 
 class Summand(NamedTuple):
@@ -106,6 +107,11 @@ class Objection(NamedTuple):
 
     checksums: tuple[float, ...] = ()  # of the weights by rank, if they differ; 0 for a reducer
     norms: tuple[tuple[int, float], ...] = ()  # of the suspect gradients, with their positions
+
+
+def momentum_key(learner: str) -> str:
+    """Return the key of a learner's momentum in the carried state."""
+    return f"momentum/{learner}"
 
 
 def explains(known: float, norm: float) -> bool:

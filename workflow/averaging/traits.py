@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
 from workflow.averaging.strategies import Averaging
-from workflow.protocols import Compression, Rule, Weighing
+from workflow.protocols import Compression, Rule
+
+TOLERANCES = frozenset({"max_byzantine", "liars", "trim"})  # see `declared_tolerances`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -17,13 +19,13 @@ class RuleTraits:
     Attributes:
         by_column: It works coordinate by coordinate.
         of_sums: It is the mean, so it can be computed from partial sums.
-        weighs: It is a weighted sum whose weights follow from the gradients' inner products.
+        uses_gram: It works coordinate by coordinate once it has the gradients' inner products.
         tolerated_faults: The number of Byzantine gradients that it is set up for, if it says so.
     """
 
     by_column: bool
     of_sums: bool
-    weighs: bool
+    uses_gram: bool
     tolerated_faults: int | None
 
     @classmethod
@@ -31,9 +33,36 @@ class RuleTraits:
         return cls(
             by_column=bool(getattr(rule, "by_column", False)),
             of_sums=bool(getattr(rule, "of_sums", False)),
-            weighs=isinstance(rule, Weighing),
+            uses_gram=_uses_gram(rule),
             tolerated_faults=tolerated_faults(rule),
         )
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether each aggregator needs only a chunk of the gradients."""
+        return self.by_column or self.uses_gram
+
+    def faults_among(self, learners: int) -> int:
+        """Return how many of so many learners may be Byzantine."""
+        if self.of_sums:
+            return 0
+        minority = (learners - 1) // 2
+        return minority if self.tolerated_faults is None else min(minority, self.tolerated_faults)
+
+
+def _uses_gram(rule: object) -> bool:
+    """See `learners.reducers.gram_rules`. This does not extend to a subclass's own `__call__`."""
+    if getattr(rule, "by_column", False):
+        return False
+    for methods in map(vars, type(rule).__mro__):
+        if "for_gram" in methods:
+            wrapped = getattr(rule, "rule", None)
+            return wrapped is None or RuleTraits.of(wrapped).is_divisible
+        if callable(methods.get("weights")):
+            return True
+        if "__call__" in methods:
+            break
+    return False
 
 
 def declared_tolerances(rule: object) -> dict[str, int]:

@@ -14,6 +14,7 @@ from workflow.config.loader import Config
 from workflow.driver.checks.dry_run import Sizes, dry_run
 from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
 from workflow.driver.checks.study import check_box_sizes, check_study, describe_study
+from workflow.driver.checks.traffic import check_traffic, describe_traffic
 from workflow.driver.launch import ConfigLike, load_plan
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.run_length import RunLength, estimate_length
@@ -34,7 +35,9 @@ def check_config(config: ConfigLike, *overrides: str) -> RunLength:
     outcome = dry_run(plan, sizes)
     print_estimate(plan.config, plan, sizes)
     length = expected_length(plan)
-    print(sanitise_text("\n".join([*describe_study(plan, length), outcome])), flush=True)
+    lines = [*describe_traffic(plan, sizes.gradient_bytes), *describe_study(plan, length), outcome]
+    print(sanitise_text("\n".join(lines)), flush=True)
+    check_traffic(plan)
     check_study(plan, length)
     check_box_sizes(plan, sizes.read_bytes)
     return length

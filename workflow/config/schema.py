@@ -459,8 +459,13 @@ class ReducerConfig(ConfigSection):
     )
     max_byzantine: SmallCount | None = Field(
         None,
-        description="With voting: maximum number of Byzantine learners. By default just under "
-        "half.",
+        description="Number of Byzantine learners that a robust rule or voting tolerates; the "
+        "traffic grows with it. By default the rule's own setting, or just under half.",
+    )
+    momentum: Annotated[float, Field(ge=0, lt=1)] = Field(
+        0.0,
+        description="Decay of each learner's [momentum](robust-aggregation.md#momentum), which a "
+        "robust rule then aggregates in place of its gradient.",
     )
     count: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
         1,
@@ -540,12 +545,21 @@ class ReducerConfig(ConfigSection):
     def _with_votes(self) -> ReducerConfig:
         of_votes = {
             "tolerance": self.tolerance is not None,
-            "max_byzantine": self.max_byzantine is not None,
             "placement": self.placement != "Redrawn",
         }
         if not self.votes and (idle := [key for key, given in of_votes.items() if given]):
             raise ValueError(
                 f"{', '.join(idle)}: has no effect without voting. Remove it, or set redundancy: 3"
+            )
+        if self.votes and self.momentum:
+            raise ValueError(
+                "momentum cannot be combined with voting, because voters must send equal "
+                "gradients. Remove momentum or redundancy"
+            )
+        if self.use and self.momentum:
+            raise ValueError(
+                "momentum cannot be combined with 'use', whose class expects plain gradients. "
+                "Remove one of the two"
             )
         if self.quorum > 1 and self.quorum % 1:
             raise ValueError(

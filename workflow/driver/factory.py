@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.averaging.traits import Division, ReducerSettings, RuleTraits
+from workflow.averaging.traits import Division, ReducerSettings
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import secondary_reader
@@ -222,7 +222,8 @@ class ActorFactory:
             voting=wanted.votes,
             exact=wanted.votes and wanted.tolerance is None,
             compression=plan.compression,
-            weighing=wanted.count > 1 and RuleTraits.of(plan.rule).weighs,
+            gram_chunks=plan.gram_chunks,
+            momentum=wanted.momentum,
             plugin=wanted.use is not None,
             sharded_plugin=plan.division is Division.FIXED_CHUNKS,
             optimizer=plan.optimizer,

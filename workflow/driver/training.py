@@ -8,7 +8,8 @@ from workflow import plugins
 from workflow.averaging import Cheapest, Direct
 from workflow.averaging.traits import Division, RuleTraits
 from workflow.driver.factory import ActorFactory
-from workflow.driver.planning.plan import Plan, accepts_count
+from workflow.driver.planning.plan import Plan
+from workflow.driver.planning.rules import accepts_count
 from workflow.driver.stages import build_pipeline
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
@@ -111,7 +112,7 @@ def build_trainer(
             quorum=plan.configured_quorum,
             needed=plan.learners_per_step,
             rule_for=partial(_rule_for, plan),
-            sharded=rule.by_column,
+            sharded=rule.is_divisible,
             inline=actors.inline,
         )
 
@@ -167,11 +168,14 @@ def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
     compressed = plan.compression is not None
     sharded = config.reducer.sends == "weights"
     observer = plugins.load("learners.reducers.reducer:Reducer", "reducer")
+    thresholds = plugins.load("learners.reducers.suspicion:Suspicion", "reducer")
+    suspicion = thresholds(to_update=bool(config.reducer.momentum))
     return CarriedState(
         driver,
-        observer(rule=plan.rule, quorum=plan.configured_quorum),
+        observer(rule=plan.rule, quorum=plan.configured_quorum, suspicion=suspicion),
         residuals=(reducers or config.parts) if compressed else 0,
         shards=(reducers or config.learners.count) if sharded else 0,
+        momenta=config.learners.count if config.reducer.momentum else 0,
     )
 
 

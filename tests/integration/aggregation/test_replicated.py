@@ -7,7 +7,6 @@ from workflow.errors import ConfigError, DataError, QuorumError
 from workflow.types import Update
 
 SHORT = "source.producer.last_step=30"
-KRUM = "reducer.rule=krum"
 FLIP = "{use: 'learners.attacks:SignFlip', scale: 10}"
 
 
@@ -138,7 +137,6 @@ def test_an_update_unlike_its_digest_is_not_taken():
     [
         (["reducer.copies=2"], "odd number"),
         (["reducer.copies=3", "reducer.sends=weights"], "cannot be combined with 'sends'"),
-        (["learners.count=5", "reducer.copies=3", "reducer.count=2", KRUM], "rounding varies"),
         (["reducer.count=2", liars(0)], "attacks needs reducer.replicas"),
         (["reducer.copies=3", liars(3)], "attacks names reducer 3"),
     ],

@@ -8,6 +8,10 @@ SHORT = "source.producer.last_step=30"
 MESH = "{use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"
 
 
+def first(gradients):
+    return gradients[0]
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("averaging", "plan"),
@@ -88,7 +92,7 @@ def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["reducer.rule=bulyan", "learners.count=7"], "each of the 4 reducers sees only a shard"),
+        ([f"reducer.rule={__name__}:first"], "each of the 4 reducers sees only a shard"),
         (["reducer.rule=median", "reducer.averaging=Ring"], "partial sums, but Median"),
         (
             ["reducer.averaging={use: 'workflow.averaging:Mesh', rows: 1, columns: 3}"],

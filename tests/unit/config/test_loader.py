@@ -123,7 +123,7 @@ def test_a_problem_is_named_with_its_line_and_key(write, old, new, says):
         ("cluster.gpus={leaner: 1}", "'transform', 'partner', 'shard', 'learner' or 'reducer'"),
         ("faults=[{at_step: 1, node: learner-7}]", "there is no actor 'learner-7'"),
         ("faults=[{at_step: 1, node: reducer-0}]", "shard-4, reducer"),  # it has no number
-        ("reducer.liars=1", "liars: has no effect without voting"),
+        ("reducer.liars=1", "no effect on the mean without voting"),
         ("reducer={redundancy: 3, liars: 3}", "reducer.liars is 3.*at most 2"),
         ("reducer.quorum=1.5", "a fraction below 1 or a whole number"),
         ("reducer={copies: 3, redundancy: 3, tolerance: 0.1}", "combined with 'tolerance'"),

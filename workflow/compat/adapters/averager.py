@@ -16,11 +16,12 @@ from learners.reducers import median
 from learners.reducers.bounds import guarantee
 from learners.reducers.compression import SparseChunk, add_chunks, split_chunks, to_dense
 from learners.reducers.mixing import reduce_tolerance
-from learners.reducers.pairwise import centred_gram, distances_from_gram, squared_distances
+from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.reducer import count_unusable, filter_gradients, label_by_sender
 from learners.reducers.rules import protect_statistics, weighted_sum
 from learners.reducers.voted import distances, find_forged
 from workflow.averaging.traits import ReducerSettings, RuleTraits
+from workflow.compat.adapters.pairwise import centred_gram, squared_distances
 from workflow.compat.adapters.training.aggregation.base import StepGradients
 from workflow.compat.adapters.training.aggregation.sharded import Sharding, aggregate_in_shards
 from workflow.protocols import Compression, Rule, Weighing
@@ -53,7 +54,7 @@ class Averager:
             quorum=settings.quorum,
             compressed=settings.compression is not None,
             sums=traits.of_sums,
-            compares=traits.weighs,
+            compares=isinstance(settings.rule, Weighing),
         )
         return UndividedAverager(averagers, sharding)
 

@@ -4,7 +4,6 @@ MODULES: dict[str, str] = {
     "benchmarks.against_openpmd_api": "benchmarks.streaming.against_openpmd_api",
     "benchmarks.all_reduce": "benchmarks.aggregation.all_reduce",
     "benchmarks.attack": "benchmarks.aggregation.attack",
-    "benchmarks.attack_tasks": "benchmarks.aggregation.attack_tasks",
     "benchmarks.averaging": "benchmarks.aggregation.averaging",
     "benchmarks.curves": "benchmarks.pipeline.curves",
     "benchmarks.flow": "benchmarks.streaming.flow",

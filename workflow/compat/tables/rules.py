@@ -3,6 +3,14 @@
 MODULES: dict[str, str] = {}
 
 NAMES: dict[str, str] = {
+    "learners.peers.reducer_ranks:WeighingAllReduce": "learners.peers.direct:DirectAllReduce",
+    "learners.reducers.mixing:aggregate_transformed": (
+        "learners.reducers.gram_rules:aggregate_transformed"
+    ),
+    **{
+        f"learners.reducers.pairwise:{name}": f"workflow.compat.adapters.pairwise:{name}"
+        for name in ("centred_gram", "medoid_centred_gram", "squared_distances")
+    },
     "workflow.training.voting:StepVote": "workflow.training.voting.step_vote:StepVote",
     "workflow.training.voting:majority_environment": (
         "workflow.compat.adapters.voting:majority_environment"
@@ -21,27 +29,19 @@ _WITH_RENAMED_ARGUMENTS = (
     "learners.collusion:Worst.lie",
     "learners.collusion:apply_attack",
     "learners.collusion:largest_z",
-    "learners.reducers.centres:CentredClipping.__call__",
-    "learners.reducers.centres:GeometricMedian.__call__",
     "learners.reducers.centres:GeometricMedian.kappa",
+    "learners.reducers.gram_rules:GramRule.__call__",
     "learners.reducers.means:mean_with_products",
-    "learners.reducers.mixing:AdaptiveClipping.__call__",
-    "learners.reducers.mixing:Bucketing.__call__",
-    "learners.reducers.mixing:NearestNeighbourMixing.__call__",
     "learners.reducers.mixing:NearestNeighbourMixing.kappa",
     "learners.reducers.mixing:kappa_of",
-    "learners.reducers.nearest:Bulyan.__call__",
-    "learners.reducers.nearest:Krum.__call__",
     "learners.reducers.nearest:Krum.kappa",
-    "learners.reducers.nearest:MinimumDiameter.__call__",
     "learners.reducers.nearest:MinimumDiameter.kappa",
-    "learners.reducers.nearest:MultiKrum.__call__",
     "learners.reducers.nearest:MultiKrum.kappa",
     "learners.reducers.nearest:rank_by_score",
-    "learners.reducers.pairwise:centred_gram",
+    "workflow.compat.adapters.pairwise:centred_gram",
     "learners.reducers.pairwise:check_finite",
-    "learners.reducers.pairwise:medoid_centred_gram",
-    "learners.reducers.pairwise:squared_distances",
+    "workflow.compat.adapters.pairwise:medoid_centred_gram",
+    "workflow.compat.adapters.pairwise:squared_distances",
     "learners.reducers.rules:Mean.__call__",
     "learners.reducers.rules:Mean.kappa",
     "learners.reducers.rules:MeanAroundMedian.__call__",
@@ -87,6 +87,7 @@ _OFFERS = {"offers": "gradients"}
 KEYWORDS: dict[str, dict[str, str]] = {
     **dict.fromkeys(_WITH_RENAMED_ARGUMENTS, _LIARS | _OFFERS),
     **dict.fromkeys(_RULES_WITH_A_TOLERANCE, _LIARS),
+    "learners.peers.worker:Aggregation": {"weighing": "gram_chunks"},
     "learners.reducers.mixing:euclidean_norm": {"offer": "gradient"},
     "workflow.training.voting.coordinator:VoteCoordinator": _LIARS | {"team": "learners"},
     "workflow.training.voting.step_vote:StepVote": {"answers": "replies", "told": "concluded"},

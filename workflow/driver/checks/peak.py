@@ -41,6 +41,7 @@ KERNEL_MB = 100  # for Numba, in a learner that gathers its batches
 # Copies in a learner.
 BATCHES = 3  # the current one, the next, and temporaries
 STATES = 3  # the current one, one for rollback and one for a checkpoint
+MOMENTA = 4  # before and after a step, and the same for a block in the object store
 GRADIENTS = 3  # its own, and the buffers of the all-reduce
 
 
@@ -277,6 +278,8 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     new_per_iteration = boxes * sample / sharing
 
     model = STATES * sizes.state_bytes + GRADIENTS * sizes.gradient_bytes
+    if config.reducer.momentum:  # also a copy of the state, to which a block may return
+        model += sizes.state_bytes + MOMENTA * sizes.gradient_bytes
     parts = {
         "processes": _process_bytes(plan, by_reference=by_reference),
         "readers": read_per_iteration + new_per_iteration,

@@ -14,8 +14,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import supports
@@ -38,6 +36,7 @@ from workflow.driver.planning.chain_defaults import (
     with_source_defaults,
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained
+from workflow.driver.planning.rules import RULES, accepts_count, build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length
 from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
@@ -56,7 +55,7 @@ from workflow.driver.plugin_abilities import (
 )
 from workflow.ensemble.checks import first_member
 from workflow.ensemble.members import single_producer
-from workflow.errors import ConfigError, DataError
+from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
 from workflow.ingest.box_choice import BoxChoice
@@ -89,7 +88,6 @@ MAX_GRID_DIMENSIONS = 16
 RULES_VERSION = 3
 
 # Modules in which plug-ins given by a bare name are looked up.
-RULES = "learners.reducers"
 AVERAGING = "workflow.averaging"
 REDUNDANCY = "workflow.votes.redundancy"
 PLACEMENTS = "workflow.votes.placements"
@@ -209,6 +207,14 @@ class Plan:
         return Division.ANY_CHUNK
 
     @property
+    def gram_chunks(self) -> int:
+        """Into how many chunks a rule that compares whole gradients is divided."""
+        reducer = self.config.reducer
+        if self.reducer_ranks:
+            return reducer.count * reducer.replicas if reducer.count > 1 and not reducer.use else 1
+        return self.config.learners.count if RuleTraits.of(self.rule).uses_gram else 1
+
+    @property
     def works_in_place(self) -> bool:
         """Whether training bypasses the learner class's `gradient`, `vote` and `apply`."""
         return isinstance(self.learner, InPlaceLearner) and self.learner.works_in_place()
@@ -279,7 +285,7 @@ def _plan(config: Config) -> Plan:
     learner = plugins.load(config.learners.use, "learners.use")
     _check_average(config, learner)
     check_callbacks(config, learner)
-    rule = _rule(config.reducer.rule)
+    rule = build_rule(config.reducer)
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
     estimate = partial(estimate_length, config, chain, schema)
@@ -288,7 +294,7 @@ def _plan(config: Config) -> Plan:
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))
     check_stages(config, rule, learner, model, optimizer)
-    _check_rule(rule, config.gradients)
+    check_rule(rule, config.gradients)
     averaging = _averaging(config, rule)
     check_topology(config, rule, averaging)
     reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
@@ -389,7 +395,9 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
     asked = config.reducer
     where = "reducer.averaging"
     averaging: Averaging = plugins.build_named(asked.averaging, AVERAGING, Averaging, where)
-    if asked.count > 1 and not (RuleTraits.of(rule).by_column or isinstance(rule, Weighing)):
+    traits = RuleTraits.of(rule)
+    is_divided = traits.by_column if asked.use else traits.is_divisible
+    if asked.count > 1 and not (is_divided or isinstance(rule, Weighing)):
         raise ConfigError(
             f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
             "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
@@ -399,12 +407,6 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
         raise ConfigError(
             f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
             "gradients. Remove the key, or use the rule mean."
-        )
-    if asked.count > 1 and asked.replicas > 1 and isinstance(rule, Weighing):
-        raise ConfigError(
-            f"reducer.replicas: {rule} weights gradients by sums whose rounding varies across "
-            f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
-            "reducer.replicas or reducer.count."
         )
     if isinstance(averaging, Grid) and averaging.dimensions > MAX_GRID_DIMENSIONS:
         raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
@@ -463,47 +465,6 @@ def _placement(config: Config, redundancy: Redundancy) -> Placement:
         copies = redundancy.copies(config.parts, Evidence(max_byzantine=1), step=0, key="0")
         placement.groups(names, copies, key="0")
     return placement
-
-
-def _rule(spec: str | PlugIn) -> Rule:
-    names = plugins.load(f"{RULES}:NAMES", "reducer.rule")
-    if isinstance(spec, str) and ":" not in spec:
-        if spec not in names:
-            raise ConfigError(
-                f"reducer.rule: '{RULES}' has no "
-                f"{plugins.show(spec)}.{plugins.suggest_name(spec, names)} To set a rule's fields, "
-                f"write {{use: package.module:Name, ...}}."
-            )
-        spec = f"{RULES}:{spec}"
-    if isinstance(spec, str):
-        rule = plugins.load(spec, "reducer.rule")
-    else:
-        rule = plugins.build(spec, "reducer.rule")
-    if not callable(rule) or isinstance(rule, type):
-        raise ConfigError(
-            f"reducer.rule: '{spec}' is not a rule (k, d) -> (d,). Use one of {', '.join(names)}, "
-            "or {use: package.module:Name, ...}."
-        )
-    return rule  # type: ignore[no-any-return]
-
-
-def _check_rule(rule: Rule, gradients: int) -> None:
-    """Check that the rule produces an update when all gradients of a step arrive."""
-    try:
-        rule(np.zeros((gradients, 1), dtype=np.float32))
-    except DataError as e:
-        raise ConfigError(
-            f"reducer.rule cannot produce an update from {gradients} gradients per step: {e}"
-        ) from e
-
-
-def accepts_count(rule: Rule, gradients: int) -> bool:
-    """Return whether the rule produces an update from this many gradients."""
-    try:
-        some = np.arange(1, gradients + 1, dtype=np.float32)[:, None]
-        return bool(np.isfinite(rule(some)).all())
-    except Exception:  # a plug-in may raise anything when it has too few gradients
-        return False
 
 
 def _attack(spec: PlugIn, where: str) -> Attack:

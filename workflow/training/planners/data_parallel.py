@@ -282,7 +282,7 @@ class DataParallelPlanner:
             quorum=self._quorum,
             reducers=self._config.reducer.count if self.reducers.wanted else 0,
             shards=self._carried.shards,
-            atomic=bool(self._carried.shards or self._carried.residuals),
+            atomic=self._carried.is_needed,
             hashed=self._must_hash(),
             checks=self._soundness.checks(first),
         )

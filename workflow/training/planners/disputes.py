@@ -57,6 +57,6 @@ def _comparable(claim: Claim, inputs: Sequence[Contribution], ranks: Collection[
         computed = gradient.ranks + gradient.auditors  # differences among these are left to ballots
         return [(gradient.ranks[0], owner) for owner in claim.owners if owner not in computed]
     received = [(claim.owners[0], rank) for rank in ranks]
-    if claim.kind is ClaimKind.FINDINGS:
+    if claim.kind in (ClaimKind.GRAM, ClaimKind.FINDINGS):
         return received
     return [*received, *combinations(claim.owners, 2)]

@@ -73,11 +73,7 @@ class Trust:
         """Return the number of Byzantine learners that the config still allows for."""
         if self._evidence is not None:
             return self._evidence.left()
-        if self._rule.of_sums:
-            return 0
-        minority = (len(self._learners.members) - 1) // 2
-        stated = self._rule.tolerated_faults
-        return minority if stated is None else min(minority, stated)
+        return self._rule.faults_among(len(self._learners.members))
 
     def aside(self) -> dict[str, str]:
         """Return the learners whose disputes no choice of aggregators avoids, with the reasons."""

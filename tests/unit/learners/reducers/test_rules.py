@@ -8,7 +8,8 @@ import pytest
 import learners.reducers as reducers
 from learners.reducers import Mean, Median, TrimmedMean, mean, median, trimmed_mean
 from learners.reducers.rules import comparators
-from workflow.driver.planning.plan import _rule
+from workflow.config.schema import ReducerConfig
+from workflow.driver.planning.rules import build_rule
 from workflow.errors import ConfigError, DataError
 
 
@@ -78,10 +79,12 @@ def test_trimming_everything_away_is_refused():
 
 def test_a_config_finds_every_rule_by_its_short_name():
     for name in reducers.NAMES:
-        assert _rule(name) is getattr(reducers, name)
+        assert build_rule(ReducerConfig(rule=name)) is getattr(reducers, name)
     inner = {"use": "learners.reducers:median"}
     spec = {"use": "learners.reducers:NearestNeighbourMixing", "max_byzantine": 2, "rule": inner}
-    assert _rule(spec) == reducers.NearestNeighbourMixing(max_byzantine=2, rule=median)
+    assert build_rule(ReducerConfig(rule=spec)) == reducers.NearestNeighbourMixing(
+        max_byzantine=2, rule=median
+    )
 
 
 def test_short_names_are_the_rules():

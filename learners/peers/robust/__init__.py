@@ -1,0 +1,1 @@
+"""What robust rules add to the direct all-reduce."""
