@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import os
 import random
@@ -50,8 +51,8 @@ def build_network(model: Model, seed: int) -> nn.Module:
     """
     own = getattr(model, "network_seed", None)
     seed = seed if own is None else own
-    with torch.random.fork_rng(devices=[]), _seeded_outside_torch(seed):
-        torch.manual_seed(seed)
+    with torch.random.fork_rng(devices=[]), _seeded_gpus(seed), _seeded_outside_torch(seed):
+        torch.default_generator.manual_seed(seed)
         network = model.build()
     if not isinstance(network, nn.Module) or not list(network.parameters()):
         raise ConfigError(
@@ -65,6 +66,26 @@ def build_network(model: Model, seed: int) -> nn.Module:
     _set_modes({m: m.training and m not in left_in_eval for m in network.modules()})
     remember_constants(network)
     return network
+
+
+@contextmanager
+def _seeded_gpus(seed: int) -> Iterator[None]:
+    """Temporarily seed all GPUs, without starting CUDA. Until it starts, PyTorch queues a seed."""
+    cuda: Any = torch.cuda
+    states = cuda.get_rng_state_all() if cuda.is_initialized() else None
+    queue = copy.copy(cuda._lazy_seed_tracker)
+    cuda.manual_seed_all(seed)
+    try:
+        yield
+    finally:
+        if states is not None:
+            cuda.set_rng_state_all(states)
+        elif cuda.is_initialized():
+            cuda.seed_all()  # as without any seed
+            for apply_seed, _ in filter(None, queue.get_calls()):
+                apply_seed()
+        else:
+            vars(cuda._lazy_seed_tracker).update(vars(queue))
 
 
 @contextmanager

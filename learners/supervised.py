@@ -41,7 +41,7 @@ from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
 from workflow.scoring.score_units import Units
 from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET
+from workflow.windows.steps import INPUT, POSITIONS, TARGET
 
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
@@ -160,6 +160,11 @@ class Supervised:
         if self._context_parameter is None:
             return {}
         return {self._context_parameter: LossContext(arrays, target=self.target, training=training)}
+
+    @property
+    def relative_positions(self) -> bool:
+        """Whether the network is known to use only differences of "positions"."""
+        return self.network.target is GraphNetwork and self.inputs[0] != POSITIONS
 
     def message_hops(self, declared: int | None = None) -> int:
         """Return the network's layers; raise ConfigError unless it can train on subgraphs."""

@@ -18,7 +18,7 @@ import importlib.util
 import json
 import logging
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -34,16 +34,16 @@ from torch import Tensor, nn
 
 from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
-from learners.data.inputs import collated, field_names, to_tensors
 from learners.inference import trust as trusted
-from learners.inference.boundaries import with_boundaries
-from learners.inference.fill_values import without_fills
-from learners.inference.parameters import ParameterInputs
+from learners.inference.fill_values import as_tensor, without_fills
+from learners.inference.function import PhysicalFunction
+from learners.inference.parameters import Named, as_dict, device_of
+from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
 from learners.inference.self_check import verify, verify_weights
+from learners.inference.trained import TrainedModel, physical_dtype
 from learners.networks import (
     Device,
-    infer,
     load_network,
     loss_terms,
     seeded_rng,
@@ -51,10 +51,9 @@ from learners.networks import (
 from learners.supervised import Supervised
 from workflow import plugins
 from workflow.abilities import ragged
-from workflow.abilities.context_arrays import context_of, statistics, without_context
+from workflow.abilities.context_arrays import context_of, statistics
 from workflow.abilities.model_abilities import (
     ChangesHistory,
-    ChoosesPrecision,
     ModelAttributes,
     wants_context,
 )
@@ -63,8 +62,6 @@ from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
 from workflow.compat import canonical_specs
 from workflow.compat.stored_text import keep_stored_text
-from workflow.contract import DataContract
-from workflow.contract.comparison import mean_edge_length, mesh_differences
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
@@ -82,8 +79,8 @@ from workflow.utils.commands import billow_command
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.utils.prefixes import under as under
-from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import EDGES, INPUT, MESH, POSITIONS, TARGET, single_step
+from workflow.windows.rollout import library_of
+from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET, single_step
 
 log = logging.getLogger(__name__)
 
@@ -94,15 +91,15 @@ DEPLOY = "learners.deploy"  # builds on this module, so it is loaded by name whe
 READ_INPUTS = "workflow.inference.file_inputs:read_inputs"  # likewise; it loads the readers
 OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
+EXAMPLE_BYTES = 2**21  # that they may take in a file, or as much as the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
 MOMENTS, EXAMPLE = "moments/", "examples/"
 
 T = TypeVar("T")
-Named = Mapping[str, Any] | None  # parameters by name
 
 
-@dataclass(frozen=True, kw_only=True)
-class Surrogate:
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Surrogate(TrainedModel):
     """A trained model whose input and output arrays are in the units of the run's samples.
 
     Attributes:
@@ -116,14 +113,16 @@ class Surrogate:
         trust: The packages whose transforms may read a file for it.
     """
 
-    model: Any
-    network: nn.Module
-    about: Mapping[str, Any]
-    examples: Mapping[str, Array] = field(repr=False)
-    normaliser: Any
-    moments: Mapping[str, Array] = field(repr=False)
-    follower: RunFollower | None = field(default=None, repr=False, compare=False)
-    trust: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    follower: RunFollower | None = field(default=None, compare=False)
+    trust: tuple[str, ...] = field(default=(), compare=False)
+
+    def __repr__(self) -> str:
+        return describe_model(self, self.parameter_ranges)
+
+    @cached_property
+    def function(self) -> PhysicalFunction:
+        """What all the methods below call."""
+        return PhysicalFunction(self)
 
     def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any:
         """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
@@ -133,11 +132,8 @@ class Surrogate:
         """
         if len(inputs) == 1 and isinstance(inputs[0], Mapping | str | os.PathLike):
             return self.predict(inputs[0], parameters=parameters, time_s=time_s)
-        given = (*inputs, *(parameters or {}).values(), time_s)
-        if any(isinstance(value, Tensor) for value in given):
-            device = next(value.device for value in given if isinstance(value, Tensor))
-            tensors = (torch.as_tensor(value, device=device) for value in inputs)
-            return self._module(*tensors, parameters=parameters, time_s=time_s)
+        if device_of(*inputs, *as_dict(parameters).values(), time_s):
+            return self._module(*inputs, parameters=parameters, time_s=time_s)
         arrays = self.by_name(self._input_names(), inputs, parameters, time_s)
         first, *others = self.predict(arrays).values()
         return (first, *others) if others else first
@@ -145,36 +141,14 @@ class Surrogate:
     def by_name(
         self, names: Sequence[str], inputs: Sequence[Any], parameters: Named, time_s: Any
     ) -> Any:
-        """Return the arrays `names` from the arguments of a call."""
-        advice = self._parameters.advice()
-        if parameters is not None or time_s is not None:
-            names, advice = [name for name in names if name not in self._parameters.vectors], ""
-        if len(inputs) != len(names):
-            raise DataError(f"The model takes the arrays {list(names)}, got {len(inputs)}.{advice}")
-        return self._complete(dict(zip(names, inputs, strict=True)), parameters, time_s)
-
-    def _complete(self, arrays: Any, parameters: Named, time_s: Any) -> Any:
-        """Add the parameters to the arrays, among which they may also be given."""
-        if not isinstance(arrays, Mapping):
-            if not (isinstance(arrays, list) and (parameters or time_s is not None)):
-                return arrays
-            raise DataError("A model with 'collate' takes its parameters in each sample's arrays.")
-        names = {*self._parameters.names} - {*self.about.get("arrays", ())}
-        named = {name: arrays[name] for name in names & arrays.keys()} | dict(parameters or {})
-        if named or parameters is not None or time_s is not None:
-            others = {name: array for name, array in arrays.items() if name not in names}
-            arrays = self._parameters.complete(others, named, time_s)
-        self._parameters.check(arrays, self.examples)
-        return arrays
-
-    @cached_property
-    def _parameters(self) -> ParameterInputs:
-        return ParameterInputs(self.about)
+        """Return the arrays `names` from the arguments of a call, with the parameters."""
+        arrays = self.function.parameters.by_name(names, inputs, parameters, time_s)
+        return self.function.parameters.added_to(arrays, parameters, time_s)
 
     @property
     def parameter_ranges(self) -> dict[str, tuple[float, float]]:
         """The lowest and the highest training value of each parameter that the model takes."""
-        return dict(self._parameters.range_check.ranges)
+        return dict(self.function.parameters.range_check.ranges)
 
     def _input_names(self) -> Sequence[str]:
         return ModelAttributes(self.model).inputs or self._module.inputs
@@ -204,7 +178,7 @@ class Surrogate:
         self, arrays: Mapping[str, Array], *, parameters: Named = None, time_s: Any = None
     ) -> dict[str, float]:
         """Return the mean loss terms of arrays (samples, ...), without random draws."""
-        arrays = self._complete(arrays, parameters, time_s)
+        arrays = self.function.parameters.added_to(arrays, parameters, time_s)
 
         def terms_of(network: nn.Module, tensors: Any) -> Mapping[str, Tensor]:
             if wants_context(self.model):
@@ -212,7 +186,7 @@ class Surrogate:
             return loss_terms(self.model, network, tensors)
 
         with self.seeded(int(self.about.get("seed", 0))):
-            terms = self._call(terms_of, arrays)
+            terms = self._call(terms_of, self.function.admit(arrays))
         return {name: term.item() for name, term in terms.items()}
 
     def _context(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
@@ -224,7 +198,7 @@ class Surrogate:
         """Seed the network's random draws within a block. With None, torch's state is used."""
         if seed is None:
             return nullcontext()
-        return seeded_rng(int(seed), next(self.network.parameters()).device)
+        return seeded_rng(int(seed), self.device)
 
     def predict(
         self,
@@ -265,11 +239,9 @@ class Surrogate:
             each = [again(graph, parameters=parameters) for graph in ragged.singly(arrays)]
             results: dict[str, Any] = {name: [one[name][0] for one in each] for name in each[0]}
             return results
-        arrays = self._complete(arrays, parameters, time_s)
-        once = partial(with_boundaries, self._predict_once, self.about, self.contract, arrays)
+        arrays = self.function.admit(arrays, parameters, time_s)
         with self.seeded(seed):
-            drawn = [once() for _ in _count(1 if draws is None else draws)]
-        self._check_mesh(arrays)
+            drawn = [self.results("predict", arrays) for _ in _count(1 if draws is None else draws)]
         if draws is None:
             return drawn[0]
         return {name: np.stack([one[name] for one in drawn], axis=1) for name in drawn[0]}
@@ -281,35 +253,32 @@ class Surrogate:
         with _trusting("The model", self.trust):
             chain = [plugins.build(spec, "transforms") for spec in self.about["transforms"]]
         sample = resolve_name(READ_INPUTS)(Path(file).expanduser(), chain, self.about)
-        own = {n: value for n, value in sample.parameters.items() if n in self._parameters.names}
+        function = self.function
+        own = {n: value for n, value in sample.parameters.items() if n in function.parameters.names}
         inputs = sample.arrays.keys() & self.about["arrays"].keys() - {TARGET}
-        return {name: sample.arrays[name][None] for name in inputs}, {**own, **(parameters or {})}
+        arrays = {name: sample.arrays[name][None] for name in inputs}
+        function.check.note_compared(arrays)
+        return function.of_sample(arrays), own | as_dict(parameters)
 
-    def _check_mesh(self, arrays: Any) -> None:
-        """Warn once of a mesh on another scale than those of the training."""
-        if isinstance(arrays, Mapping) and arrays.keys() >= {*MESH} and "_warned" not in vars(self):
-            length = mean_edge_length(arrays[POSITIONS][0], arrays[EDGES][0], roughly=True)
-            for _, text, doubt in mesh_differences(self.contract.edge_length, length):
-                vars(self)["_warned"] = True
-                log.warning("%s. %s", text, doubt)
-
-    def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        outputs = self.predict_normalised(arrays)
-        return {n: self.with_mask(n, self.array(n, y), arrays) for n, y in outputs.items()}
+    def results(self, method: str, arrays: Any) -> dict[str, Array]:
+        """Return what a method gives for inputs that were already compared with the contract."""
+        return {name: y for (_, name), y in self.function.on_arrays(arrays, [method]).items()}
 
     def rollout(
         self,
-        state: Array | str | os.PathLike[str],
+        state: Array | Tensor | str | os.PathLike[str],
         steps: int,
         *,
-        given: Array | None = None,
-        parameters: Mapping[str, Any] | None = None,
+        given: Array | Tensor | None = None,
+        parameters: Named = None,
         time_s: Any = None,
-        mesh: Mapping[str, Array] | None = None,
+        mesh: Mapping[str, Any] | None = None,
         seed: int | None = None,
         draws: int | None = None,
-    ) -> Array:
+    ) -> Any:
         """Advance a model trained with `NextStep`, feeding it its own output.
+
+        If any argument is a tensor, the result is one, and is differentiable in all of them.
 
         Args:
             state: The initial frames, oldest first: (samples, history x channels, *grid). A path
@@ -343,12 +312,12 @@ class Surrogate:
         model, memory = self.recurrent()
         once = partial(
             roll_out,
-            model.predict,
+            model._step,
             self.about,
-            _filled(state),
+            state,
             steps,
-            given=None if given is None else _filled(given),
-            parameters=parameters or {},
+            given=given,
+            parameters=as_dict(parameters),
             time_s=time_s,
             mesh=mesh or {},
             channels=model.examples[INPUT].shape[1] if INPUT in model.examples else None,
@@ -356,7 +325,13 @@ class Surrogate:
             memory=memory,
         )
         with self.seeded(seed):
-            return once() if draws is None else np.stack([once() for _ in _count(draws)], axis=1)
+            drawn = [once() for _ in _count(1 if draws is None else draws)]
+        return drawn[0] if draws is None else library_of(drawn[0]).stack(drawn, axis=1)
+
+    def _step(self, arrays: Mapping[str, Any]) -> Mapping[str, Any]:
+        if not device_of(*arrays.values()):
+            return self.predict(arrays)
+        return {TARGET: self._module.compute(arrays)["predict", TARGET]}
 
     def recurrent(self) -> tuple[Surrogate, RecurrentMemory | None]:
         """Return the model that takes the state of its `memory` as its frames, and that memory.
@@ -385,33 +360,16 @@ class Surrogate:
         )
         return model, RecurrentMemory(order=frames - 1, frames=self.model.input_frames, means=means)
 
-    @property
-    def masks(self) -> bool:
-        """Whether the model was trained with invalid cells. Otherwise NaN is not replaced."""
-        in_samples = (flag for name, flag in self.moments.items() if name.endswith("/masked"))
-        return self.contract.masked or any(in_samples)
-
-    @cached_property
-    def contract(self) -> DataContract:
-        """What is known of the data that the model was trained on."""
-        return DataContract.from_stored(self.about)
-
     def with_mask(self, name: str, output: Array, arrays: Mapping[str, Array]) -> Array:
         """Return the prediction of an array with NaN where its latest input frame is invalid."""
-        history = input_frames(self.about)
-        if not (self.masks and name == TARGET and history):
+        if name != TARGET or INPUT not in arrays:
             return output
-        inputs = self._as_floats({INPUT: arrays[INPUT]}, [INPUT])[INPUT]
-        latest = latest_frame(inputs, history, channels=output.shape[1])
-        return masked_like(latest, output) if latest.shape == output.shape else output
-
-    def dtype(self, name: str) -> Any:
-        """Return the type that an array needs in the units of the samples: float32 or float64."""
-        return _dtype(self.normaliser, self.moments, name)
+        inputs = without_fills(arrays[INPUT], self.contract.fill_values, self.about)
+        return self.function.masked(as_tensor(output), as_tensor(inputs)).numpy()
 
     def predict_normalised(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Like `predict`, but return the network's own outputs, such as a mean and a variance."""
-        return dict(self._call(self._of_model("predict"), arrays))
+        return dict(self._call(self.function.method("predict"), arrays))
 
     def encode(self, arrays: Mapping[str, Array]) -> Array:
         """Encode clouds (samples, particles, features), given by name, as vectors (samples, size).
@@ -419,20 +377,15 @@ class Surrogate:
         Raises:
             DataError: The model has no `encode`, or an array is missing or has the wrong shape.
         """
-        return np.asarray(self._on_clouds("encode", arrays).cpu().numpy())
+        return self._on_clouds("encode", arrays)
 
     def reconstruct(self, arrays: Mapping[str, Array]) -> Array:
         """Encode and decode clouds, returning (samples, points, features); see `encode`."""
-        cloud = ModelAttributes(self.model).cloud
-        return self.array(cloud, self._on_clouds("reconstruct", arrays))
+        return self._on_clouds("reconstruct", arrays)
 
-    def _on_clouds(self, name: str, arrays: Mapping[str, Array]) -> Tensor:
-        method = self._of_model(name)
-        cloud = ModelAttributes(self.model).cloud
-        if not isinstance(arrays, Mapping) or cloud not in arrays:
-            raise DataError(f"surrogate: {name} needs the clouds by name: {{'{cloud}': array}}.")
-        found: Tensor = self._call(method, arrays)
-        return found
+    def _on_clouds(self, method: str, arrays: Mapping[str, Array]) -> Array:
+        (result,) = self.results(method, self.function.admit(arrays)).values()
+        return result
 
     def draw(self, arrays: Mapping[str, Array], *, clouds: int, seed: int) -> Array:
         """Sample particle clouds that are consistent with the given spectra.
@@ -448,124 +401,25 @@ class Surrogate:
         Raises:
             DataError: The model has no `draw`, or an array is unknown or has the wrong shape.
         """
-        draw = self._of_model("draw")
+        draw = self.function.method("draw")
         generator = torch.Generator().manual_seed(seed)
         cloud = ModelAttributes(self.model).cloud
-        seen = {name: array for name, array in arrays.items() if name != cloud}
+        seen = self.function.admit({name: arrays[name] for name in arrays if name != cloud})
         drawn = self._call(partial(draw, clouds=clouds, generator=generator), seen)
         return self.array(cloud, drawn)
 
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Normalise arrays (samples, ...) and move them to the network's device."""
-        if ragged.collates(self.model):
-            return self._collated(arrays)
-        needs = self.model.needs()
-        ready = self._as_floats(arrays, needs)
-        for name, example in self.examples.items():
-            if name in ready and needs[name] is None and ready[name].ndim != example.ndim:
-                raise DataError(
-                    f"surrogate: '{name}' must have a leading axis of samples, as in "
-                    f"{(1, *example.shape[1:])}, got {ready[name].shape}."
-                )
-        ready = {name: self.normalised(name, array) for name, array in ready.items()}
-        device = next(self.network.parameters()).device
-        given = {name: needs[name] for name in ready}
-        masked = field_names(self.model) if self.masks else ()
-        return to_tensors(ready, given, where="surrogate", device=device, masked=masked)
-
-    def _collated(self, samples: Any) -> dict[str, Tensor]:
-        if isinstance(samples, Mapping) or not all(isinstance(s, Mapping) for s in samples):
-            raise DataError("The model has 'collate', so it takes a list of dicts of arrays.")
-
-        def ready(name: str, values: Any) -> Array:
-            array = np.asarray(values)
-            if array.dtype.kind in "biu":
-                return array.astype(array.dtype.newbyteorder("="), copy=False)
-            array = array.astype(np.float64 if f"{name}/float64" in self.moments else np.float32)
-            scaled = ragged.scale("normalise", self.normaliser, name, array, self.moments)
-            return scaled.astype(np.float32, copy=False)
-
-        prepared = [{name: ready(name, a) for name, a in sample.items()} for sample in samples]
-        device = next(self.network.parameters()).device
-        batch: dict[str, Tensor] = collated(self.model, prepared, where="surrogate", device=device)
-        return batch
-
-    def normalised(self, name: str, array: Array) -> Array:
-        """Return values of array `name` in the network's units; the name "" has no units."""
-        if self.normaliser is None or not name:
-            return array
-        normal: Array = self.normaliser.normalise(name, array, self.moments)
-        return normal
-
-    def _as_floats(self, arrays: Mapping[str, Array], needs: Collection[str]) -> dict[str, Array]:
-        """Return the arrays with NaN for fill values. Fields keep float64 until they are scaled."""
-        if not hasattr(arrays, "keys"):
-            raise DataError(
-                f"The surrogate takes a dict of the arrays {sorted(needs)}, got "
-                f"{type(arrays).__name__}."
-            )
-        arrays = without_context(arrays)
-        if unknown := sorted(arrays.keys() - set(needs)):
-            raise DataError(
-                f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'."
-                f"{self._parameters.advice()} `examples` has samples of them."
-            )
-        ready = {}
-        for name, given in arrays.items():
-            if np.iscomplexobj(given):
-                raise DataError(
-                    f"surrogate: '{name}' is complex. Pass its real and imaginary parts as "
-                    "channels."
-                )
-            exact = f"{name}/float64" in self.moments and np.asarray(given).dtype != np.float32
-            array = np.ma.filled(np.ma.asarray(given, np.float64 if exact else np.float32), np.nan)
-            ready[name] = without_fills(array, self.contract.fill_values, self.about)
-        return ready
-
-    def array(self, name: str, tensor: Tensor) -> Array:
-        """Convert a network output for array `name` back to the units of the samples."""
-        array: Array = tensor.detach().cpu().numpy()
-        if self.normaliser is None:
-            return array
-        if ragged.collates(self.model):
-            if f"{name}/mean" not in self.moments:  # such as logits for integer labels
-                return array
-            return ragged.scale("denormalise", self.normaliser, name, array, self.moments)
-        back: Array = self.normaliser.denormalise(name, array, self.moments)
-        return back
+        return self.function.network_inputs(arrays)
 
     def _call(self, method: Any, arrays: Mapping[str, Array]) -> Any:
-        try:
-            return infer(partial(method, self.network, self.tensors(arrays)))
-        except KeyError as e:
-            if ragged.collates(self.model):
-                raise
-            if not e.args or e.args[0] not in self.model.needs().keys() - arrays.keys():
-                raise
-            raise DataError(
-                f"surrogate: the array {e} is missing; got {sorted(arrays)}. `examples` has "
-                f"samples of it.{self._parameters.advice()}"
-            ) from None
-
-    def _of_model(self, method: str) -> Any:
-        if not hasattr(self.model, method):
-            raise DataError(
-                f"surrogate: {type(self.model).__name__} has no '{method}'. Use `network` with "
-                "`tensors` and `array`, or train a learners.inversion:SpectrumInversion."
-            )
-        return getattr(self.model, method)
+        return self.function.apply(method, self.tensors(arrays))
 
 
 def _count(draws: int) -> range:
     if draws < 1:
         raise DataError(f"surrogate: draws must be at least 1, got {draws}.")
     return range(draws)
-
-
-def _filled(values: Array) -> Array:
-    """Return an array that has NaN in the masked cells of a masked array."""
-    array = np.ma.asarray(values)
-    return np.asarray(np.where(array.mask, np.nan, array.data) if np.ma.is_masked(array) else array)
 
 
 # ---------------------------------------------------------------- export and load
@@ -589,7 +443,7 @@ def export(place: Path, out: Path) -> dict[str, Any]:
     check_new_path(out)
     checkpoint, arrays, about = contents(place)
     verify_contents(arrays, about, checkpoint)
-    write_file(out, serialise(arrays, about))
+    write_file(out, serialise(with_few_examples(arrays), about))
     return about
 
 
@@ -606,6 +460,14 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
         **{EXAMPLE + name: array for name, array in _examples(path, about).items()},
     }
     return path, arrays, about
+
+
+def with_few_examples(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Keep as many examples as fit into a file. Without any, their arrays still have the shapes."""
+    examples = {key: array for key, array in arrays.items() if key.startswith(EXAMPLE)}
+    others = sum(array.nbytes for key, array in arrays.items() if key not in examples)
+    count = max(EXAMPLE_BYTES, others) // max(1, sum(a[:1].nbytes for a in examples.values()))
+    return {**arrays, **{key: array[:count] for key, array in examples.items()}}
 
 
 def verify_contents(arrays: Mapping[str, Array], about: Mapping[str, Any], where: object) -> None:
@@ -776,13 +638,7 @@ def assemble(
 
 def array_dtype(arrays: Mapping[str, Array], about: Mapping[str, Any], name: str) -> Any:
     """Return `Surrogate.dtype` from an export's arrays and header, which must be trusted."""
-    return _dtype(_build_normaliser(about, where="export"), under(MOMENTS, arrays), name)
-
-
-def _dtype(normaliser: Any, moments: Mapping[str, Array], name: str) -> Any:
-    if supports(normaliser, ChoosesPrecision):
-        return normaliser.dtype(name, moments)
-    return np.float32
+    return physical_dtype(_build_normaliser(about, where="export"), under(MOMENTS, arrays), name)
 
 
 def _build_normaliser(about: Mapping[str, Any], *, where: str) -> Any:

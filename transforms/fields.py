@@ -39,7 +39,8 @@ NARROW_RANGE = 2.0**-14  # of a parameter's magnitude; float32 has about 1,000 v
 EXACT = "If their difference matters, set float64: true."
 SOURCES = (
     "A parameter is one of the ensemble, a number that the simulation yields or writes, or a "
-    "numeric argument of source.producer that is listed in names."
+    "numeric argument of source.producer that is listed in names. `billow infer` also takes "
+    "--parameter NAME=VALUE."
 )
 
 

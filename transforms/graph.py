@@ -19,7 +19,7 @@ from transforms.normalise import Float64, Moments
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import PassesMessages, Sampler, supports
 from workflow.contract import ArrayMeaning, Channel, DataContract
-from workflow.contract.comparison import mean_edge_length
+from workflow.contract.comparison import describe_mesh
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS
 from workflow.protocols import Normaliser, Transform
@@ -138,10 +138,10 @@ class Graph:
             for name, paths in records.items()
         }
 
-    def edge_length(self, frame: Frame) -> float:
+    def describe_mesh(self, frame: Frame) -> DataContract:
         with suppress(LookupError, ValueError):  # the chain reports what is wrong with the mesh
-            return mean_edge_length(**self._mesh(frame), roughly=True)
-        return 0.0
+            return describe_mesh(**self._mesh(frame))
+        return DataContract()
 
     def _boundary_values(self, frame: Frame) -> dict[str, Array]:
         """Move the prescribed values out of their records. The records' names give their order."""

@@ -1,9 +1,19 @@
-# The libtorch of the installed PyTorch, which must not be older than that of the export.
-PYTHON ?= python
-TORCH := $(shell $(PYTHON) -c "import torch; print(torch.__path__[0])")
+# The environment with conda-forge's onnxruntime-cpp, or an unpacked release of onnxruntime.
+ONNXRUNTIME ?= $(CONDA_PREFIX)
+HEADERS = $(dir $(shell find $(ONNXRUNTIME)/include -name onnxruntime_c_api.h))
 
 coarse: coarse.f90 model.o
+	gfortran -O2 $^ -o $@ -L$(ONNXRUNTIME)/lib -Wl,-rpath,$(ONNXRUNTIME)/lib -lonnxruntime
+
+model.o: model.c
+	gcc -O2 $(addprefix -I,$(HEADERS)) -c $< -o $@
+
+# For TorchScript: the libtorch of the installed PyTorch, which must not be older than the export.
+PYTHON ?= python
+TORCH = $(shell $(PYTHON) -c "import torch; print(torch.__path__[0])")
+
+coarse_libtorch: coarse.f90 model_libtorch.o
 	gfortran -O2 $^ -o $@ -L$(TORCH)/lib -Wl,-rpath,$(TORCH)/lib -ltorch_cpu -lc10 -lstdc++
 
-model.o: model.cpp
+model_libtorch.o: model_libtorch.cpp
 	g++ -std=c++20 -I$(TORCH)/include -c $< -o $@

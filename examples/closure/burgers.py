@@ -2,9 +2,9 @@
 
     python burgers.py stream &                  # both solvers
     billow run closure.yaml --out run           # the training
-    billow export run --format torchscript --out closure.pt
-    python burgers.py test closure.pt           # unseen initial states
-    make && python burgers.py test closure.pt ./coarse     # the same in Fortran
+    billow export run --out closure.onnx
+    python burgers.py test closure.onnx         # unseen initial states
+    make && python burgers.py test closure.onnx ./coarse closure.onnx   # the same in Fortran
 
 The equation is u_t + (u^2 / 2)_x = nu u_xx on the periodic interval [0, 1). The closure is what one
 coarse step lacks to reach the cell averages of the fine solution.
@@ -13,6 +13,7 @@ coarse step lacks to reach the cell averages of the fine solution.
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 
 import numpy as np
 import torch
@@ -115,14 +116,9 @@ def last_state(step, u):
     return u
 
 
-def score(file, program=None):
+def score(file, *command):
     """Print the relative errors at the last step, over all unseen initial states."""
-    module = torch.jit.load(file)
-
-    def corrected_step(u):
-        with torch.no_grad():
-            return coarse_step(u, lambda x: module(torch.from_numpy(x)).numpy())
-
+    corrected_step = partial(coarse_step, closure=billow.load_model(file))
     starts = [initial_state(seed) for seed in TEST_SEEDS]
     truth = [averaged(last_state(fine_step, u)) for u in starts]
     starts = [averaged(u) for u in starts]
@@ -130,9 +126,9 @@ def score(file, program=None):
     corrected = [last_state(corrected_step, u) for u in starts]
     print(f"without the closure: {error(plain, truth):.4f}")
     print(f"with the closure: {error(corrected, truth):.4f}")
-    if program:
+    if command:
         text = "\n".join(" ".join(map(repr, u.tolist())) for u in starts) + "\n"
-        printed = subprocess.check_output([program, file], input=text, text=True)
+        printed = subprocess.check_output(command, input=text, text=True)
         in_fortran = np.loadtxt(printed.splitlines())
         print(f"Fortran differs from Python by: {error(in_fortran, corrected):.1e}")
 

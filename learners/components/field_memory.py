@@ -20,6 +20,7 @@ from torch.nn.parameter import UninitializedBuffer, is_lazy
 
 from learners.components.legendre import state_matrices
 from workflow.types import Array
+from workflow.windows.rollout import library_of
 
 CHANNELS = "billow_channels"  # a buffer of the network, whose length is that of the target
 FORGOTTEN = 1e-4  # the most that remains of the memory from before a sample's first frame
@@ -82,7 +83,7 @@ def with_memory(inputs: Tensor, *, order: int, frames: int, channels: int) -> Te
 
 @dataclass(frozen=True, kw_only=True)
 class RecurrentMemory:
-    """Updates states (samples, (order + 1) x channels, *grid) in physical units.
+    """Updates states (samples, (order + 1) x channels, *grid) in physical units; also tensors.
 
     Attributes:
         order: Coefficients per channel.
@@ -96,15 +97,18 @@ class RecurrentMemory:
 
     def start(self, history: Array) -> Array:
         """Return the state after some frames (samples, frames x channels, *grid), oldest first."""
-        first, *later = np.split(history, history.shape[1] // len(self.means), axis=1)
-        state = np.concatenate([*[self._filled(first)] * self.order, first], axis=1)
+        frames = history.reshape(len(history), -1, len(self.means), *history.shape[2:])
+        first, *later = frames.swapaxes(0, 1)
+        parts = [*[self._filled(first)] * self.order, first]
+        state: Array = library_of(first).concatenate(parts, axis=1)
         for frame in later:
             state = self.advance(state, frame)
         return state
 
     def advance(self, state: Array, frame: Array) -> Array:
         """Return the state after another frame (samples, channels, *grid)."""
-        transition = memory_matrices(self.order, self.frames)[0]
+        xp = library_of(frame)
+        transition = xp.asarray(memory_matrices(self.order, self.frames)[0], device=frame.device)
         parts = state.reshape(len(state), self.order + 1, *frame.shape[1:])
         before = self._filled(parts[:, -1])
         now = self._filled(frame)
@@ -112,8 +116,11 @@ class RecurrentMemory:
         coefficients[:, 0] += before - now  # a constant history has only this coefficient
         moved = transition @ coefficients.reshape(len(state), self.order, -1)
         shifted = moved.reshape(coefficients.shape) + now[:, None]
-        return np.concatenate([shifted, frame[:, None]], axis=1).reshape(state.shape)
+        joined: Array = xp.concatenate([shifted, frame[:, None]], axis=1)
+        return joined.reshape(state.shape)
 
     def _filled(self, frame: Array) -> Array:
+        xp = library_of(frame)
         means = self.means.astype(np.float64).reshape(-1, *[1] * (frame.ndim - 2))
-        return np.where(np.isnan(frame), means, frame)
+        filled: Array = xp.where(xp.isnan(frame), xp.asarray(means, device=frame.device), frame)
+        return filled

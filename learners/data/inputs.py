@@ -75,14 +75,15 @@ def _check_array(arrays: Mapping[str, Array], name: str, shape: Shape, where: st
     array = arrays[name]
     has_samples = array.ndim > 0 and len(array) > 0
     is_float = np.issubdtype(array.dtype, np.floating)
-    if not (has_samples and is_float and _fits(array.shape[1:], shape)):
+    if not (has_samples and is_float and fits(array.shape[1:], shape)):
         raise DataError(
             f"{where}: '{name}' must have one or more samples of floats, each of shape {shape} "
             f"(None: any), got {array.dtype} {array.shape}. Check the transform that produces it."
         )
 
 
-def _fits(shape: tuple[int, ...], wanted: Shape) -> bool:
+def fits(shape: tuple[int, ...], wanted: Shape) -> bool:
+    """Return whether a sample has the declared shape."""
     if wanted is None:
         return True
     axes = zip(wanted, shape, strict=True)

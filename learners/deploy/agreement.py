@@ -10,7 +10,7 @@ from typing import Protocol
 import numpy as np
 
 from learners.deploy.measurement import Batch, Runner, run_torch
-from learners.deploy.methods import Output
+from learners.inference.methods import Output
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError
 from workflow.types import Array

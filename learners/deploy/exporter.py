@@ -16,7 +16,6 @@ from learners.deploy import torchscript
 from learners.deploy.agreement import check, free_grids
 from learners.deploy.encodings import Encoded, Encoding, with_encoded
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Batch, Version, compare, run_torch
-from learners.deploy.methods import NOISE, choose_methods, noise_size
 from learners.deploy.reconstruction import (
     ROUNDS,
     Part,
@@ -26,6 +25,7 @@ from learners.deploy.reconstruction import (
     within_memory,
 )
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
+from learners.inference.methods import NOISE, choose_methods, noise_size
 from learners.inference.self_check import record
 from learners.networks import without_autocast
 from learners.state.snapshots import WEIGHTS, copy_weights
@@ -77,6 +77,9 @@ class Exporter:
         options: Any,
         loss: Callable[[files.Surrogate], float] | None = None,
     ) -> None:
+        if options.format == "torchscript":
+            torchscript.require_torchscript()
+        arrays = files.with_few_examples(arrays)
         self._loss = loss
         self._options, self._original = options, (arrays, about)
         self._arrays, self._about = dict(arrays), dict(about)

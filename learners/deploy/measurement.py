@@ -7,14 +7,12 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 import torch
 
 from learners.components.distances import Sliced
-from learners.deploy.methods import NOISE, Output, call_methods
-from learners.networks import infer
+from learners.inference.methods import NOISE, Output
 from learners.surrogate import Surrogate
 from workflow.abilities.context_arrays import context_of
 from workflow.abilities.model_abilities import Draws, ModelAttributes, supports
@@ -41,16 +39,7 @@ def run_torch(surrogate: Surrogate, methods: Sequence[str], batch: Batch) -> dic
     if not methods:
         surrogate.losses(batch)
         return {}
-    tensors = surrogate.tensors(_needed(surrogate, batch))
-    if NOISE in batch:
-        tensors.setdefault(NOISE, torch.tensor(batch[NOISE]))
-    results = infer(partial(call_methods, surrogate.model, surrogate.network, tensors, methods))
-    return {
-        key: surrogate.with_mask(key[1], surrogate.array(key[1], y), batch)
-        if key[1]
-        else y.detach().numpy()
-        for key, y in results.items()
-    }
+    return surrogate.function.on_arrays(_needed(surrogate, batch), methods, batch.get(NOISE))
 
 
 def compare(

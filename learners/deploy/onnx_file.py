@@ -9,16 +9,17 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import onnx
 import torch
 from onnx import numpy_helper
 
-from learners.data.inputs import to_tensors
+from learners.data.inputs import Shape, fits
+from learners.deploy.onnx_scatter import remove_races
+from learners.inference.function import PhysicalFunction, Results, Tensors
 from learners.networks import seeded_rng
 from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, file_header, under
 from workflow.errors import CheckpointError, DataError
@@ -88,6 +89,9 @@ class OnnxSurrogate(Surrogate):
         build_normaliser: Callable[[], Any],
     ) -> None:
         try:
+            model = onnx.load_model_from_string(content)
+            if remove_races(model.graph):  # of an earlier release
+                content = model.SerializeToString()
             session = open_session(content)
         except Exception as e:  # onnxruntime's errors have no common base class
             raise CheckpointError(f"onnxruntime cannot load the model: {e}") from e
@@ -111,8 +115,9 @@ class OnnxSurrogate(Surrogate):
             raise AttributeError(name)
         return getattr(self._in_torch, name)
 
-    def __repr__(self) -> str:
-        return f"OnnxSurrogate({self.about['onnx']})"
+    @cached_property
+    def function(self) -> PhysicalFunction:
+        return _GraphFunction(self, self._session)
 
     def seeded(self, seed: int | None) -> AbstractContextManager[None]:
         """Like that of `Surrogate`, without building the network. A graph draws nothing."""
@@ -124,32 +129,43 @@ class OnnxSurrogate(Surrogate):
         declared = self.about["model"].get("inputs")
         return list(declared or self.about["onnx"]["inputs"])
 
-    def _predict_once(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        return self._results("predict", arrays) or super()._predict_once(arrays)
 
-    def encode(self, arrays: Mapping[str, Array]) -> Array:
-        found = self._results("encode", arrays)
-        return found.popitem()[1] if found else super().encode(arrays)
+class _GraphFunction(PhysicalFunction):
+    """Computes with the graph, if that has the method. Older graphs lack the steps around it."""
 
-    def reconstruct(self, arrays: Mapping[str, Array]) -> Array:
-        found = self._results("reconstruct", arrays)
-        return found.popitem()[1] if found else super().reconstruct(arrays)
+    def __init__(self, surrogate: OnnxSurrogate, session: Any) -> None:
+        super().__init__(surrogate)
+        self._graph = surrogate.about["onnx"]
+        self._session = session
 
-    def _results(self, method: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        graph = self.about["onnx"]
-        wanted = {name: array for name, (of, array) in graph["outputs"].items() if of == method}
-        if not wanted:
-            return {}
-        ready = self._as_floats(arrays, self.about["arrays"])
-        shapes = {name: tuple(shape) for name, shape in graph["inputs"].items()}
-        with np.errstate(over="ignore"):  # only the shapes are of interest
-            to_tensors(ready, shapes, where="surrogate", device=torch.device("cpu"))
-        given = {
-            put.name: ready[put.name].astype(np.float64 if "double" in put.type else np.float32)
-            for put in self._session.get_inputs()
-        }
+    @cached_property
+    def needs(self) -> Mapping[str, Shape]:
+        rows = {name: array.get("row") for name, array in self._trained.about["arrays"].items()}
+        return {name: None if row is None else tuple(row) for name, row in rows.items()}
+
+    @property
+    def collates(self) -> bool:
+        return False
+
+    def _computing(self, methods: Sequence[str]) -> Callable[[Tensors], Results]:
+        wanted = [name for name, (of, _) in self._graph["outputs"].items() if of in methods]
+        return partial(self._run, wanted) if wanted else super()._computing(methods)
+
+    def _run(self, wanted: list[str], inputs: Tensors) -> Results:
+        given = {}
+        for put in self._session.get_inputs():
+            if put.name not in inputs:
+                raise self._missing(put.name, inputs)
+            x, shape = inputs[put.name], tuple(self._graph["inputs"][put.name])
+            if not fits(x.shape[1:], shape):
+                raise DataError(
+                    f"surrogate: the graph takes samples of '{put.name}', each of shape {shape} "
+                    f"(None: any), got {tuple(x.shape)}."
+                )
+            given[put.name] = (x.double() if "double" in put.type else x.float()).numpy()
         try:
-            results = self._session.run(list(wanted), given)
+            results = self._session.run(wanted, given)
         except Exception as e:  # onnxruntime's errors have no common base class
             raise DataError(f"surrogate: onnxruntime cannot process these arrays: {e}") from e
-        return dict(zip(wanted.values(), results, strict=True))
+        keys = [tuple(self._graph["outputs"][name]) for name in wanted]
+        return dict(zip(keys, map(torch.from_numpy, results), strict=True))

@@ -23,11 +23,13 @@ from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check
 from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Runner
-from learners.deploy.methods import Output
 from learners.deploy.nearest import ExactNearest
 from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_kernels import prune
+from learners.deploy.onnx_scatter import remove_races
 from learners.deploy.physical import PhysicalModule, needed_inputs, output_names, repeatable_outputs
+from learners.inference.function import Results, Tensors
+from learners.inference.methods import Output
 from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError
@@ -133,15 +135,22 @@ class _Function(PhysicalModule):
 
     def forward(self, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:  # type: ignore[override]
         self._batch_size[:] = [inputs[0].shape[0]]
-        tensors, masks = self.normalised(inputs)
-        # Integer kernels and some float ones turn NaN into ordinary numbers. This restores it.
-        sums = [(x - x)[..., None].flatten(1).sum(dim=1) for x in tensors.values()]
-        invalid = torch.stack(sums).sum(dim=0)
-        with real_arithmetic(), ExactNearest() if self._any_grid else nullcontext():
-            outputs = self.call_model(tensors)
-        results = self.in_units(outputs, masks)
+        results = self.unchecked(dict(zip(self.inputs, inputs, strict=True)))
         self._batch_size.clear()
-        return tuple(y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1)) for y in results)
+        return tuple(results.values())
+
+    def call_model(self, tensors: Tensors) -> Results:
+        if not self._batch_size:  # the warm-up
+            return super().call_model(tensors)
+        # Integer kernels and some float ones turn NaN into ordinary numbers. This restores it.
+        given = [tensors[name] for name in self.inputs]
+        invalid = torch.stack([(x - x)[..., None].flatten(1).sum(dim=1) for x in given]).sum(dim=0)
+        with real_arithmetic(), ExactNearest() if self._any_grid else nullcontext():
+            outputs = super().call_model(tensors)
+        return {
+            key: y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1))
+            for key, y in outputs.items()
+        }
 
     @contextmanager
     def tracing(self) -> Iterator[None]:
@@ -193,6 +202,7 @@ def _tidy(
             values = onnx.numpy_helper.to_array(stored)
             parts = np.stack([values.real, values.imag], axis=-1)
             stored.CopyFrom(onnx.numpy_helper.from_array(parts, stored.name))
+    remove_races(model.graph)
     prune(model.graph)
     return model
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -13,28 +12,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.data.inputs import field_names
 from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Batch, run_torch
-from learners.deploy.methods import NOISE, Output, call_methods, choose_methods
-from learners.deploy.normalisation import Scaling
-from learners.inference.fill_values import tensor_without_fills
-from learners.inference.rollout import input_frames
+from learners.inference.function import Results, Tensors
+from learners.inference.methods import Output, call_methods, choose_methods
+from learners.inference.normalisation import TensorScaler
+from learners.inference.parameters import Named, as_dict, device_of
 from learners.networks import infer
-from learners.surrogate import Named, Surrogate
+from learners.surrogate import Surrogate
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array
-from workflow.windows.steps import INPUT, TARGET
 
 
 class PhysicalModule(nn.Module):
-    """Normalises its arguments, calls a model's methods, and restores the units of the results.
+    """Calls a model's `PhysicalFunction` with torch operations only.
 
     Args:
         surrogate: The model. Its network is shared.
-        methods: Those to call; see `learners.deploy.methods`.
+        methods: Those to call; see `learners.inference.methods`.
         inputs: The arrays that `forward` takes, in order.
 
     Attributes:
@@ -46,98 +43,45 @@ class PhysicalModule(nn.Module):
         super().__init__()
         self.network = surrogate.network
         self.inputs = list(inputs)
-        self.scalings = nn.ModuleList()  # each is made when the shape of its array is first seen
-        self._scaled: dict[tuple[str, int], int] = {}  # their indices, by array and number of axes
+        self.scaler = TensorScaler(surrogate)
         self._surrogate = surrogate
+        self._function = surrogate.function
         self._methods = methods
-        self._masked = field_names(surrogate.model) if surrogate.masks else set()
-        self._history = input_frames(surrogate.about) if surrogate.masks else 0
         self.training = self.network.training
 
     def forward(self, *inputs: Tensor, parameters: Named = None, time_s: Any = None) -> Any:
         """Map tensors (samples, ...) to the result, or to a tuple if there are several."""
-        if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
-            results = self._results(inputs)
+        if not torch.compiler.is_compiling() and torch._C._is_tracing():
+            results = self.unchecked(dict(zip(self.inputs, inputs, strict=True)))
         else:
-            if parameters or time_s is not None or not torch.compiler.is_compiling():
-                arrays = self._surrogate.by_name(self.inputs, inputs, parameters, time_s)
-                inputs = tuple(torch.as_tensor(arrays[name]) for name in self.inputs)
-            device = next(self.network.parameters()).device
-            moved = [x.to(device).contiguous() for x in inputs]
-            self._check(moved)
-            results = [y.to(inputs[0].device) for y in self._results(moved)]
-        return results[0] if len(results) == 1 else tuple(results)
+            arrays = self._function.parameters.by_name(self.inputs, inputs, parameters, time_s)
+            results = self.compute(arrays, parameters, time_s)
+        first, *others = results.values()
+        return (first, *others) if others else first
 
-    def _results(self, inputs: Sequence[Tensor]) -> list[Tensor]:
-        about = self._surrogate.about
-        fills = self._surrogate.contract.fill_values
-        tensors, masks = self.normalised([tensor_without_fills(x, fills, about) for x in inputs])
-        return self.in_units(self.call_model(tensors), masks)
+    def compute(self, arrays: Any, parameters: Named = None, time_s: Any = None) -> Results:
+        """Check inputs by name, and return the results on the device of the first tensor."""
+        home = device_of(*arrays.values(), *as_dict(parameters).values(), time_s)
+        is_compiled = torch.compiler.is_compiling() and parameters is None and time_s is None
+        tensors = arrays if is_compiled else self._function.admit(arrays, parameters, time_s)
+        device = next(self.network.parameters()).device
+        moved = {name: tensors[name].to(device).contiguous() for name in self.inputs}
+        for name, tensor in moved.items():
+            self.scaler.check(name, tensor)
+        return {key: y.to(home) for key, y in self.unchecked(moved).items()}
 
-    def _check(self, inputs: Sequence[Tensor]) -> None:
-        for name, tensor in zip(self.inputs, inputs, strict=True):
-            example = self._surrogate.examples.get(name)
-            if example is not None and tensor.ndim != example.ndim:
-                raise DataError(
-                    f"surrogate: '{name}' must have a leading axis of samples, as in "
-                    f"{(1, *example.shape[1:])}, got {tuple(tensor.shape)}."
-                )
-            if self._has_scale(name):  # the normaliser refuses another number of channels
-                self._scaling(name, tensor).check(tensor)
+    def unchecked(self, inputs: Tensors) -> Results:
+        """Return the results of complete inputs on the network's device."""
+        return self._function(inputs, partial(self._function.scaled, self.scaler, self.call_model))
 
-    def normalised(self, inputs: Sequence[Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Return the network's inputs, and which of their cells were invalid."""
-        tensors = {}
-        masks = {}
-        for name, x in zip(self.inputs, inputs, strict=True):
-            x = self._scaling(name, x).normalise(x) if self._has_scale(name) else x.float()
-            if name in self._masked:
-                masks[name] = x.isnan()
-                x = x.masked_fill(masks[name], 0)
-            tensors[name] = x
-        return tensors, masks
-
-    def call_model(self, tensors: Mapping[str, Tensor]) -> dict[Output, Tensor]:
+    def call_model(self, tensors: Tensors) -> Results:
         """Return the normalised results."""
         return call_methods(self._surrogate.model, self.network, tensors, self._methods)
 
-    def in_units(
-        self, outputs: Mapping[Output, Tensor], masks: Mapping[str, Tensor]
-    ) -> list[Tensor]:
-        """Convert results. A field is NaN where its latest input frame is invalid."""
-        results = []
-        for (_, name), y in outputs.items():
-            if self._has_scale(name):
-                y = self._scaling(name, y, is_normalised=True).denormalise(y)
-            if name == TARGET and self._history:
-                end = self._history * y.shape[1]
-                y = y.masked_fill(masks[INPUT][:, end - y.shape[1] : end], math.nan)
-            results.append(y)
-        return results
-
     def warm_up(self, batch: Batch) -> None:
         """Make all scalings, so that a trace finds them."""
-        device = next(self.network.parameters()).device
-        tensors, masks = self.normalised([torch.tensor(batch[n]).to(device) for n in self.inputs])
-        self.in_units(infer(partial(self.call_model, tensors)), masks)
-
-    def _has_scale(self, name: str) -> bool:
-        surrogate = self._surrogate
-        is_own_noise = name == NOISE and name not in surrogate.model.needs()
-        return bool(name) and surrogate.normaliser is not None and not is_own_noise
-
-    def _scaling(self, name: str, tensor: Tensor, *, is_normalised: bool = False) -> Scaling:
-        key = name, tensor.ndim
-        if key not in self._scaled:
-            if is_normalised:
-                example = self._surrogate.array(name, tensor)
-            else:
-                example = tensor.detach().cpu().numpy()
-            self.scalings.append(Scaling(self._surrogate, name, example).to(tensor.device))
-            self._scaled[key] = len(self.scalings) - 1
-        scaling = self.scalings[self._scaled[key]]
-        assert isinstance(scaling, Scaling)
-        return scaling
+        device = self._surrogate.device
+        infer(partial(self.unchecked, {n: torch.tensor(batch[n]).to(device) for n in self.inputs}))
 
     @contextmanager
     def symbolic_lengths(self) -> Iterator[None]:
@@ -169,7 +113,7 @@ def as_module(surrogate: Surrogate, batch: Batch | None = None) -> PhysicalModul
             f"{type(model).__name__} is not a function of stacked tensors: it has 'collate', or no "
             "'predict'. Use its `network` with `tensors` and `array`."
         )
-    batch = batch or {name: array[:2] for name, array in surrogate.examples.items()}
+    batch = batch or {name: array[:2] for name, array in surrogate.examples.items() if len(array)}
     attributes = ModelAttributes(model)
     inputs: Sequence[str] | None = attributes.inputs if methods == ["predict"] else None
     if inputs is None and batch:

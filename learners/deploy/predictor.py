@@ -6,7 +6,7 @@ import logging
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -16,9 +16,10 @@ import torch
 
 from learners import surrogate
 from learners.components.distances import Sliced
-from learners.deploy.methods import declared_methods
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
 from learners.inference.fill_values import without_fills
+from learners.inference.function import UnitlessOutput
+from learners.inference.methods import declared_methods
 from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
@@ -230,7 +231,8 @@ class Predictor:
                 errors = (
                     [self._surrogate.losses(self._as_batch(arrays))["total"]] if complete else []
                 )
-        if self._surrogate.normaliser is not None or self._surrogate.examples:
+        has_examples = any(map(len, self._surrogate.examples.values()))
+        if self._surrogate.normaliser is not None or has_examples:
             scores["anomaly"] = scores["novelty"] = max(map(novelty, names))
         if errors:
             scores["error"] = float(np.array(errors).mean())
@@ -283,16 +285,16 @@ class Predictor:
         return outputs
 
     def _predict(self, batch: Arrays, seed: int) -> Arrays:
-        if self.about.get("onnx"):
-            return self._surrogate.predict(batch)
+        model = self._surrogate
+        with suppress(UnitlessOutput), model.seeded(seed):
+            return model.results("predict", model.function.of_sample(batch))
+        with model.seeded(seed):
+            normalised = model.predict_normalised(batch)
         outputs = {}
-        with self._surrogate.seeded(seed):
-            normalised = self._surrogate.predict_normalised(batch)
         for name, output in normalised.items():
             try:
-                values = self._surrogate.array(name, output)
-                outputs[name] = self._surrogate.with_mask(name, values, batch)
-            except DataError:  # it does not have the target's shape, so it has no units
+                outputs[name] = model.with_mask(name, model.array(name, output), batch)
+            except DataError:
                 outputs[f"{name}_normalised"] = output.detach().cpu().numpy()
         return outputs
 
@@ -306,7 +308,7 @@ class Predictor:
     def _normalised(self, name: str, batch: Array) -> Any:
         if (normaliser := self._surrogate.normaliser) is not None:
             return normaliser.normalise(name, batch, self._surrogate.moments)
-        if (examples := self._surrogate.examples.get(name)) is None:
+        if not len(examples := self._surrogate.examples.get(name, ())):
             return batch
         axes = (0, 1) if name == self._cloud else None
         mean, std = np.nanmean(examples, axes, np.float64), np.nanstd(examples, axes, np.float64)

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from learners.deploy.encodings import Encoded, Encoding
-from learners.deploy.methods import call_methods, declared_methods
+from learners.inference.methods import call_methods, declared_methods
 from learners.networks import infer, seeded_rng
 from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate, assemble

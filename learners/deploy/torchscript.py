@@ -21,8 +21,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from learners.deploy.agreement import TOLERANCE, check
 from learners.deploy.measurement import Batch, Runner
-from learners.deploy.methods import Output
 from learners.deploy.physical import PhysicalModule, as_module, output_names, repeatable_outputs
+from learners.inference.methods import Output
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import shorten
@@ -72,6 +72,17 @@ class Script:
             return dict(zip(self.outputs.values(), arrays, strict=True))
 
         return run
+
+
+def require_torchscript() -> None:
+    """Raise ConfigError if this PyTorch has no TorchScript."""
+    jit = getattr(torch, "jit", None)
+    if not all(hasattr(jit, name) for name in ("trace", "script", "save", "load")):
+        raise ConfigError(
+            f"PyTorch {torch.__version__} has no TorchScript. Export with --format onnx, which a "
+            "compiled solver loads through onnxruntime's C interface; see 'From Fortran, C or C++' "
+            "in docs/deployment.md. For TorchScript, export with PyTorch 2.14 or earlier."
+        )
 
 
 def capture(

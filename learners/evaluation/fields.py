@@ -65,7 +65,8 @@ class SamplePredictor:
 
     def __call__(self, arrays: Arrays) -> Array:
         batch = {name: arrays[name][None] for name in self._inputs}
-        outputs = self._surrogate.predict(batch, seed=int(self._rng.integers(2**62)))
+        with self._surrogate.seeded(int(self._rng.integers(2**62))):
+            outputs = self._surrogate.results("predict", batch)
         return np.asarray(outputs[self._target][0])
 
     def is_stochastic(self, arrays: Arrays) -> bool:

@@ -2,45 +2,95 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-import numpy as np
+import torch
+from torch import Tensor
 
-from learners.inference.rollout import input_frames
+from learners.inference.rollout import NEXT_STEP, input_frames
 from workflow.contract import DataContract
 from workflow.errors import DataError
-from workflow.types import Array
+from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, PRESCRIBED, TARGET
 
 
-def with_boundaries(
-    predict: Callable[[Any], dict[str, Array]],
-    about: Mapping[str, Any],
-    contract: DataContract,
-    arrays: Any,
-) -> dict[str, Array]:
-    """Hide those values from the network, as in training, and return the prescribed ones there."""
-    specs = about.get("transforms", ())
-    rules = next((spec[PRESCRIBED] for spec in specs if spec.get(PRESCRIBED)), None)
-    if not (rules and isinstance(arrays, Mapping) and np.ndim(arrays.get(INPUT, 0)) == 3):
-        return predict(arrays)
-    labels, targets = ([one.label for one in contract.channels([n])] for n in (INPUT, TARGET))
-    inputs = np.ma.filled(np.ma.array(arrays[INPUT], np.float64, copy=True), np.nan)
-    given = dict(zip(labels[::-1], inputs.swapaxes(0, 1)[::-1], strict=False))
-    history = input_frames(about)
-    restored = []
-    for channel, label in enumerate(targets if history else ()):
-        markers = rules.get(label) or rules.get(label.rpartition("/")[0], ())
-        marks = [one.label for one in contract.channels(markers)]
-        frames = inputs[:, channel : history * len(targets) : len(targets)]
-        if marks and given.keys() >= {*marks}:
-            is_known = np.any([np.nan_to_num(given[mark]) != 0 for mark in marks], axis=0)
-            restored.append((channel, label, is_known & ~np.isnan(frames[:, -1])))
-            np.copyto(frames, np.nan, where=is_known[:, None])
-        elif marks and not np.isnan(frames).any():
-            raise DataError(f"The model does not get {marks}, so '{label}' must be NaN there.")
-    outputs = predict({**arrays, INPUT: inputs})
-    for channel, label, where in restored:
-        np.copyto(outputs[TARGET][:, channel], given[f"{PRESCRIBED} {label}"], where=where)
-    return outputs
+class _Condition(NamedTuple):
+    """The channels of the input for one channel of the target."""
+
+    markers: list[int]
+    value: int
+
+
+class Boundaries:
+    """Works on inputs (samples, channels, nodes), in operations that can be traced."""
+
+    def __init__(self, about: Mapping[str, Any], contract: DataContract) -> None:
+        specs = about.get("transforms", ())
+        rules: Any = next((spec[PRESCRIBED] for spec in specs if spec.get(PRESCRIBED)), {})
+        labels, targets = ([one.label for one in contract.channels([n])] for n in (INPUT, TARGET))
+        self._history = input_frames(about)
+        self._channels = len(targets)
+        # The state of a memory has fewer frames than the input that the contract describes.
+        trained = next((s.get("history", 1) for s in specs if s["use"] == NEXT_STEP), 0)
+        surplus = (trained - self._history) * self._channels
+        places = {label: i - surplus for i, label in enumerate(labels)}
+        self._conditions: dict[int, _Condition] = {}  # by the target's channel
+        self._unmarked: dict[int, str] = {}  # likewise, why the caller must mark the nodes
+        for channel, label in enumerate(targets if self._history else ()):
+            markers = rules.get(label) or rules.get(label.rpartition("/")[0], ())
+            marks = [one.label for one in contract.channels(markers)]
+            if marks and places.keys() >= {*marks}:
+                value = places[f"{PRESCRIBED} {label}"]
+                self._conditions[channel] = _Condition([places[mark] for mark in marks], value)
+            elif marks:
+                why = f"The model does not get {marks}, so '{label}' must be NaN there."
+                self._unmarked[channel] = why
+
+    def check(self, inputs: Tensor) -> None:
+        """Raise DataError if nothing shows which nodes are prescribed."""
+        for channel, why in self._unmarked.items():
+            if not self._latest(inputs)[:, channel].isnan().any():
+                raise DataError(why)
+
+    def hidden(self, inputs: Tensor) -> Tensor:
+        """Return the input with NaN at the prescribed nodes of its frames, as in training."""
+        if not self._conditions:
+            return inputs
+        is_known, values = self._prescribed(inputs)
+        return self._with_frames(inputs, is_known, torch.full_like(values, math.nan))
+
+    def revealed(self, inputs: Tensor) -> Tensor:
+        """Return a sample's input with numbers at those nodes, as its simulation had."""
+        return self._with_frames(inputs, *self._prescribed(inputs)) if self._conditions else inputs
+
+    def restored(self, output: Tensor, inputs: Tensor) -> Tensor:
+        """Return a prediction with the prescribed values, wherever the input has numbers."""
+        for channel in self._unmarked:  # an export cannot raise the error of `check`
+            is_valid = ~self._latest(inputs)[:, channel : channel + 1].isnan()
+            output = output.masked_fill(is_valid.all(dim=2, keepdim=True), math.nan)
+        if not self._conditions:
+            return output
+        is_known, values = self._prescribed(inputs)
+        return torch.where(is_known & ~self._latest(inputs).isnan(), values.type_as(output), output)
+
+    def _latest(self, inputs: Tensor) -> Tensor:
+        return latest_frame(inputs, self._history, self._channels)
+
+    def _prescribed(self, inputs: Tensor) -> tuple[Tensor, Tensor]:
+        """Return which values of a frame are prescribed, and a frame that has them."""
+        known, values = [], []
+        for channel in range(self._channels):
+            markers, value = self._conditions.get(channel, _Condition([], channel))
+            is_known = torch.zeros_like(inputs[:, 0], dtype=torch.bool)
+            for marker in markers:
+                is_known = is_known | (inputs[:, marker].abs() > 0)
+            known.append(is_known)
+            values.append(inputs[:, value])
+        return torch.stack(known, dim=1), torch.stack(values, dim=1)
+
+    def _with_frames(self, inputs: Tensor, where: Tensor, values: Tensor) -> Tensor:
+        frames = [latest_frame(inputs, n + 1, self._channels) for n in range(self._history)]
+        given = inputs[:, self._history * self._channels :]
+        return torch.cat([*(torch.where(where, values, frame) for frame in frames), given], dim=1)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from workflow.types import Array
@@ -16,28 +17,28 @@ FIELDS = "transforms.fields:"
 SAME = 1e-6  # relative difference from a fill value
 
 
+def as_tensor(values: Any) -> Tensor:
+    """Return values as a tensor that must not be changed. Masked cells of an array become NaN."""
+    if isinstance(values, Tensor):
+        return values if values.is_floating_point() or values.is_complex() else values.double()
+    array = np.asanyarray(values)
+    if array.dtype not in (np.float32, np.float64):
+        array = array.astype(np.complex128 if np.iscomplexobj(array) else np.float64)
+    array = np.require(np.ma.filled(array, np.nan), requirements=["C", "W", "E"])
+    return torch.from_numpy(array.reshape(-1).reshape(array.shape))  # without negative strides
+
+
 def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]) -> Array:
+    """See `tensor_without_fills`."""
+    return tensor_without_fills(as_tensor(array), fills, about).numpy() if fills else array
+
+
+def tensor_without_fills(x: Tensor, fills: Sequence[float], about: Mapping[str, Any]) -> Tensor:
     """Return fields (batch, channels, *grid) with NaN for the fill values of an exported model.
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
     channel. A uniform channel, such as a parameter, has no fill values.
     """
-    if not fills or array.ndim < 3:
-        return array
-    grid = tuple(range(2, array.ndim))
-    for fill, is_named in _searched(fills, about):
-        with np.errstate(over="ignore"):
-            cells = np.abs(array - fill) <= SAME * abs(fill)
-        if cells.any():
-            rest = np.where(cells, np.nan, array)
-            low, high = (end.reduce(rest, grid, keepdims=True) for end in (np.fmin, np.fmax))
-            is_fill = ~np.isnan(low) if is_named else (fill < low) | (fill > high)
-            array = np.where(is_fill, rest, array)
-    return array
-
-
-def tensor_without_fills(x: Tensor, fills: Sequence[float], about: Mapping[str, Any]) -> Tensor:
-    """Do the same to a tensor, in operations that can be traced and differentiated."""
     if x.ndim < 3:
         return x
     grid = list(range(2, x.ndim))

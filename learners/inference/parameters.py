@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from learners.inference.fill_values import as_tensor
 from workflow.contract import DataContract
 from workflow.contract.ranges import RangeCheck
 from workflow.errors import DataError
@@ -19,6 +19,8 @@ from workflow.windows.steps import TARGET
 log = logging.getLogger(__name__)
 
 PARAMETERS = "transforms.fields:Parameters"
+
+Named = Mapping[str, Any] | None  # parameters by name; anything with `keys`, as a pandas row
 
 
 class _Stage(NamedTuple):
@@ -48,11 +50,41 @@ class ParameterInputs:
             if spec["use"] == PARAMETERS and (spec["append_to"] or spec["name"]) in inputs
         ]
         self._labels = {n: [c.label for c in a.channels] for n, a in contract.arrays.items()}
+        self._arrays = {*about.get("arrays", ())}
         self._unused: set[str] = set()
         self.range_check = RangeCheck(contract)
         self.names = [name for stage in self._stages for name in stage.names or ()]
         self.takes_time = any(stage.time for stage in self._stages)
         self.vectors = {stage.array for stage in self._stages if not stage.appends}
+
+    def by_name(
+        self, names: Sequence[str], inputs: Sequence[Any], parameters: Named, time_s: Any
+    ) -> dict[str, Any]:
+        """Return the positional arguments of a call by the `names` of the model's inputs."""
+        advice = self.advice()
+        if parameters is not None or time_s is not None:
+            names, advice = [name for name in names if name not in self.vectors], ""
+        if len(inputs) != len(names):
+            raise DataError(f"The model takes the arrays {list(names)}, got {len(inputs)}.{advice}")
+        return dict(zip(names, inputs, strict=True))
+
+    def added_to(self, arrays: Any, parameters: Named, time_s: Any) -> Any:
+        """Add any parameters to the arrays, among which they may also be given."""
+        given = as_dict(parameters)
+        if not isinstance(arrays, Mapping):
+            if not (isinstance(arrays, list) and (given or time_s is not None)):
+                return arrays
+            raise DataError("A model with 'collate' takes its parameters in each sample's arrays.")
+        names = {*self.names} - self._arrays
+        named = {name: arrays[name] for name in names & arrays.keys()} | given
+        if not named and parameters is None and time_s is None:
+            return arrays
+        others = {name: array for name, array in arrays.items() if name not in names}
+        return self.complete(others, named, time_s)
+
+    def takes(self, name: str) -> bool:
+        """Return whether the model takes a parameter, or might."""
+        return name in self.names or any(stage.names is None for stage in self._stages)
 
     def complete(
         self, arrays: Mapping[str, Any], parameters: Mapping[str, Any], time_s: Any
@@ -61,7 +93,7 @@ class ParameterInputs:
         self._check_names(parameters, time_s)
         self.range_check.check({n: v for n, v in parameters.items() if isinstance(v, int | float)})
         given = [*arrays.values(), *parameters.values(), time_s]
-        device = next((value.device for value in given if isinstance(value, Tensor)), None)
+        device = device_of(*given)
         count = next((len(value) for value in given if np.ndim(value)), 1)
         tensors = {}
         for stage in self._stages:
@@ -90,30 +122,24 @@ class ParameterInputs:
             self._unused |= unused
             log.warning("The model does not take the parameters %s.", sorted(unused))
 
-    def check(self, arrays: Mapping[str, Any], examples: Mapping[str, Any]) -> None:
-        """Refuse complete inputs that lack the parameters, and warn of values out of range."""
-        for name in {stage.array for stage in self._stages} & arrays.keys():
-            array = arrays[name]
-            shape = np.shape(array)
-            wanted = np.shape(examples[name]) if name in examples else shape
-            if len(shape) != len(wanted) or len(shape) < 2 or 0 in shape:
-                continue  # the model refuses it
-            if shape[1] != wanted[1]:
-                raise DataError(
-                    f"The model takes {wanted[1]} channels in '{name}', got {shape[1]}."
-                    + self.advice()
-                )
-            self._check_range(self._labels.get(name, []), array)
+    def require_channels(
+        self, name: str, shape: Sequence[int], known: Sequence[int] | None
+    ) -> None:
+        """Raise DataError if a sample of an array lacks the channels of its parameters."""
+        has_parameters = any(stage.array == name for stage in self._stages)
+        if has_parameters and known and shape and shape[0] != known[0]:
+            raise DataError(
+                f"The model takes {known[0]} channels in '{name}', got {shape[0]}.{self.advice()}"
+            )
 
-    def _check_range(self, labels: Sequence[str], array: Any) -> None:
-        """Warn of the last channels of an array, unless that would wait for a GPU."""
-        if not isinstance(array, Tensor):
-            array = np.asarray(array).real
-        elif not array.is_cpu or torch.overrides.has_torch_function((array,)):  # as in an export
-            return
-        with suppress(RuntimeError):  # under `torch.func`, a tensor has no values
-            for row in array[(..., *[0] * (array.ndim - 2))].tolist():
-                self.range_check.check(dict(zip(labels[::-1], row[::-1], strict=False)))
+    def check_ranges(self, tensors: Mapping[str, Tensor]) -> None:
+        """Warn of values out of range in the last channels of complete inputs."""
+        for name in {stage.array for stage in self._stages} & tensors.keys():
+            tensor, labels = tensors[name], self._labels.get(name, [])
+            if tensor.ndim > 1 and tensor.numel():
+                first_cell: Any = (..., *[0] * (tensor.ndim - 2))
+                for row in tensor[first_cell].tolist():
+                    self.range_check.check(dict(zip(labels[::-1], row[::-1], strict=False)))
 
     def advice(self) -> str:
         """Return a sentence on how to pass the parameters, or "" if the model takes none."""
@@ -124,11 +150,20 @@ class ParameterInputs:
         return f" That includes its parameters, which {' and '.join(keywords)} would add."
 
 
+def as_dict(parameters: Named) -> dict[str, Any]:
+    """Return parameters as a dict; raise DataError if they have no names."""
+    if parameters is not None and not hasattr(parameters, "keys"):
+        raise DataError(f"`parameters` must map names to values, got {type(parameters).__name__}.")
+    return {} if parameters is None else dict(parameters)
+
+
+def device_of(*values: Any) -> torch.device | None:
+    """Return that of the first tensor, or None if there is no tensor."""
+    return next((value.device for value in values if isinstance(value, Tensor)), None)
+
+
 def _tensor(values: Any, device: torch.device | None) -> Tensor:
-    if not isinstance(values, Tensor):
-        exact = np.complex128 if np.iscomplexobj(values) else np.float64
-        values = torch.from_numpy(np.ma.filled(np.ma.array(values, exact, copy=True), np.nan))
-    return torch.as_tensor(values, device=device)
+    return as_tensor(values).to(device)
 
 
 def _column(name: str, values: Any, count: int, device: torch.device | None) -> Tensor:

@@ -6,6 +6,7 @@ import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -13,9 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.inference.parameters import Named
 from learners.networks import for_inference
 from learners.replica.evaluation import batches_of
-from learners.surrogate import EXAMPLES, Named, Surrogate, build_header
+from learners.surrogate import EXAMPLES, Surrogate, build_header
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import is_context, with_parameters
 from workflow.arrays.stored import fetched
@@ -60,22 +62,28 @@ class _BatchedSurrogate(Surrogate):
 
     batch_size: int
 
+    def results(self, method: str, arrays: Any) -> Any:
+        return self._in_batches(partial(super().results, method), arrays, np.concatenate)
+
     def _call(self, method: Any, arrays: Any) -> Any:
+        return self._in_batches(partial(super()._call, method), arrays, torch.cat)
+
+    def _in_batches(self, call: Callable[..., Any], arrays: Any, join: Callable[..., Any]) -> Any:
         count = len(next(iter(arrays.values()), ())) if isinstance(arrays, Mapping) else 0
         if count <= self.batch_size or ragged.collates(self.model):
-            return super()._call(method, arrays)
+            return call(arrays)
         results = []
         for first in range(0, count, self.batch_size):
             batch = {name: array[first : first + self.batch_size] for name, array in arrays.items()}
-            results.append(super()._call(method, batch))
+            results.append(call(batch))
         if isinstance(results[0], Mapping):
-            return {name: torch.cat([result[name] for result in results]) for name in results[0]}
-        return torch.cat(results)
+            return {name: join([result[name] for result in results]) for name in results[0]}
+        return join(results)
 
     def losses(
         self, arrays: Mapping[str, Array], *, parameters: Named = None, time_s: Any = None
     ) -> dict[str, float]:
-        arrays = self._complete(arrays, parameters, time_s)
+        arrays = self.function.parameters.added_to(arrays, parameters, time_s)
         if ragged.collates(self.model):
             return super().losses(arrays)
         sums: dict[str, float] = {}

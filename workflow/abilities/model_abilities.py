@@ -102,6 +102,16 @@ class ModelAttributes:
         return self._names("spectra")
 
     @property
+    def relative_positions(self) -> bool:
+        """Whether it declares that moving the "positions" of a mesh changes nothing."""
+        return getattr(self._model, "relative_positions", False) is True
+
+    @property
+    def copies_moments(self) -> bool:
+        """Whether a reconstruction has each cloud's mean and spread even without training."""
+        return getattr(self._model, "copies_moments", False) is True
+
+    @property
     def scored_column(self) -> int:
         """The column of a cloud by which it is compared with its baselines."""
         for name in ("flow_column", "focus"):

@@ -130,8 +130,8 @@ class ResamplesAxes(Transform, Protocol):
 
 
 class MeasuresMesh(Transform, Protocol):
-    def edge_length(self, frame: Frame) -> float:
-        """Return roughly the mean of a frame as it was read, or 0 if it has no mesh."""
+    def describe_mesh(self, frame: Frame) -> DataContract:
+        """Return the region and the edge length of a frame as it was read, if it has a mesh."""
 
 
 class DescribesUnits(Transform, Protocol):

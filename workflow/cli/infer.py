@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import math
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
@@ -28,6 +30,14 @@ COUNTS = {
 }
 
 
+def _parameter(text: str) -> tuple[str, float]:
+    name, _, value = text.rpartition("=")
+    with suppress(ValueError):
+        if name and math.isfinite(float(value)):
+            return name, float(value)
+    raise argparse.ArgumentTypeError(f"'{text}' is not NAME=NUMBER")
+
+
 def add_options(command: argparse.ArgumentParser) -> None:
     """Add the command's arguments to its parser."""
     add = command.add_argument
@@ -47,6 +57,14 @@ def add_options(command: argparse.ArgumentParser) -> None:
         required=True,
         metavar="STREAM",
         help="a new .sst, .bp5 or .pvd (ParaView)",
+    )
+    add(
+        "--parameter",
+        type=_parameter,
+        action="append",
+        dest="parameters",
+        metavar="NAME=VALUE",
+        help="a parameter of the model, in place of the source's own; may be repeated",
     )
     add("--follow", action="store_true", help="switch to each new checkpoint of the run")
     add("--trust", action="append", metavar="PACKAGE", help="a package that an export may import")
@@ -68,6 +86,7 @@ def run(options: argparse.Namespace) -> int:
     from workflow.utils.progress import Progress
 
     given = {f.name: getattr(options, f.name) for f in fields(Settings)}
+    given["parameters"] = dict(options.parameters or ())
     settings = Settings(**{name: value for name, value in given.items() if value is not None})
     screen = Progress(plain=options.plain)
     summary = infer(options.model, options.on, options.out, settings, screen)

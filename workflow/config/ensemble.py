@@ -6,6 +6,7 @@ import math
 import os
 import shlex
 import shutil
+import statistics
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -214,6 +215,19 @@ class EnsembleConfig(ConfigSection):
             if not any(isinstance(value, str) for value in values):
                 ranges[name] = min(values), max(values)
         return ranges
+
+    @property
+    def logarithmic(self) -> tuple[str, ...]:
+        """The parameters that are drawn on a logarithmic scale, or listed more evenly on one."""
+        names = []
+        for name, (low, high) in self.ranges.items():
+            axis = self.axes[name]
+            if isinstance(axis, ParameterRange):
+                names += [name] * axis.log
+            elif low > 0:
+                middle = statistics.median({*axis})
+                names += [name] * (middle < (math.sqrt(low * high) + (low + high) / 2) / 2)
+        return tuple(names)
 
     @model_validator(mode="after")
     def _one_design(self) -> EnsembleConfig:

@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.contract.description import DataContract, Interval, Quantity
+from workflow.contract.description import DataContract, Interval, Quantity, Region
 from workflow.contract.units import same_unit
 from workflow.types import Array, Dimension
 
 TOLERANCE = 1e-3  # relative; files store coordinates in single precision
 TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times only roughly
 MESH_FACTOR = 3.0  # by which the edges of another mesh may be longer or shorter
+REGION_MARGIN = 1 / 3  # of its longest side, by which another mesh may reach beyond a region
 SHOWN = 8  # values of a list
 USUAL_AXES = {  # by the name of a dimension
     **dict.fromkeys(("x", "lon", "longitude"), "x"),
@@ -42,7 +43,7 @@ def differences(
         moved: The grid may be a moving window that has left its first place.
     """
     found = [*_components(model, data), *_spectra(model, data)]
-    found += mesh_differences(model.edge_length, data.edge_length)
+    found += mesh_differences(model, data)
     for record, dimensions in data.dimensions.items():
         if record in model.dimensions:
             found += _dimensions(record, model.dimensions[record], dimensions, moved)
@@ -63,11 +64,31 @@ def mean_edge_length(positions: Array, edges: Array, *, roughly: bool = False) -
     return float(f"{mean:.2g}") if roughly else mean
 
 
-def mesh_differences(known: float, found: float) -> Iterator[Difference]:
-    """Compare two mean edge lengths, either of which is 0 if it is unknown."""
+def describe_mesh(positions: Array, edges: Array | None = None) -> DataContract:
+    """Return the region and the edge length of positions (axes, nodes) and edges (2, edges)."""
+    ends = np.array([positions.min(axis=1), positions.max(axis=1)], np.float64).T
+    return DataContract(
+        region=tuple(map(tuple, ends.tolist())) if np.isfinite(ends).all() else (),
+        edge_length=0.0 if edges is None else mean_edge_length(positions, edges, roughly=True),
+    )
+
+
+def mesh_differences(model: DataContract, data: DataContract) -> Iterator[Difference]:
+    """Compare the scale of two meshes and, if that agrees, their place."""
+    known, found = model.edge_length, data.edge_length
     if 0 < MESH_FACTOR * min(known, found) < max(known, found):
         text = _both("The mesh has a mean edge length of", f"{found:g}", f"{known:g}")
         yield Difference("mesh", text, "Check its unit of length and its resolution.")
+    elif _reaches_beyond(model.region, data.region):
+        spans = (" x ".join(map(_listed, one.region)) for one in (data, model))
+        text = _both("The mesh lies in the region", *spans)
+        yield Difference("mesh region", text, "Check its origin, its axes and its unit of length.")
+
+
+def _reaches_beyond(known: Region, found: Region) -> bool:
+    margin = REGION_MARGIN * max((high - low for low, high in known), default=0.0)
+    axes = zip(known, found, strict=False)
+    return any(low - a > margin or b - high > margin for (low, high), (a, b) in axes)
 
 
 def channel_differences(model: DataContract, data: DataContract) -> Iterator[Difference]:

@@ -9,9 +9,11 @@ from typing import Any, NamedTuple
 from workflow.errors import CheckpointError
 from workflow.types import Dimension
 
-KEY, VERSION = "contract", 2
+KEY, VERSION = "contract", 3
+ADDED = {"ranges": {}, "edge_length": 0.0, "logarithmic": [], "region": []}  # since version 1
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
+Region = tuple[tuple[float, float], ...]
 Ranges = Mapping[str, tuple[float, float]]
 
 
@@ -61,8 +63,11 @@ class DataContract:
         stride: How many of those intervals the model advances.
         parameters: Names of the simulation's parameters.
         ranges: Their lowest and highest values in the training data. Version 1 lacks them.
+        logarithmic: Those that were drawn on a logarithmic scale. From version 3.
         varying: The parameters and given fields that change during a simulation.
         edge_length: The mean of the first mesh. Version 1 lacks it.
+        region: The lowest and highest position along each axis, over all meshes. It is empty if
+            the model sees only differences of positions. From version 3.
         masked: Whether any cell was invalid.
         fill_values: The values that marked invalid cells, in SI units.
     """
@@ -77,8 +82,10 @@ class DataContract:
     stride: int = 0
     parameters: tuple[str, ...] = ()
     ranges: Ranges = field(default_factory=dict, compare=False)
+    logarithmic: tuple[str, ...] = field(default=(), compare=False)
     varying: tuple[str, ...] = ()
     edge_length: float = 0.0
+    region: Region = ()
     masked: bool = False
     fill_values: tuple[float, ...] = ()
 
@@ -95,6 +102,7 @@ class DataContract:
             interval=min(filter(None, (self.interval, other.interval)), default=None),
             parameters=tuple(sorted({*self.parameters, *other.parameters})),
             varying=tuple(sorted({*self.varying, *other.varying})),
+            region=_union(self.region, other.region),
             fill_values=tuple(sorted({*self.fill_values, *other.fill_values}))[:MAX_FILL_VALUES],
         )
 
@@ -147,7 +155,7 @@ class DataContract:
                 return _of_earlier_release(facts.get("period"), **facts.get("source") or {})
             if facts[KEY]["version"] > VERSION:
                 raise CheckpointError("The description of the model's data needs a newer Billow.")
-            stored = {"ranges": {}, "edge_length": 0.0, **facts[KEY]}
+            stored = ADDED | facts[KEY]
             values = {name: _frozen(stored[name]) for name in vars(cls())}
             return replace(
                 cls(**values),
@@ -163,6 +171,12 @@ class DataContract:
             )
         except (AttributeError, KeyError, TypeError) as e:
             raise CheckpointError(f"The description of the model's data is damaged: {e!r}.") from e
+
+
+def _union(first: Region, second: Region) -> Region:
+    if len(first) != len(second):
+        return first or second
+    return tuple((min(a + b), max(a + b)) for a, b in zip(first, second, strict=True))
 
 
 def _of_earlier_release(period: Any, **source: Any) -> DataContract:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 
 from workflow.contract.description import DataContract, Ranges
@@ -33,6 +34,7 @@ class RangeCheck:
     def __init__(self, contract: DataContract) -> None:
         taken = {one.label for one in contract.channels(contract.arrays.keys() - {"target"})}
         self.ranges = {name: ends for name, ends in contract.ranges.items() if name in taken}
+        self._logarithmic = contract.logarithmic
         self._warned: set[tuple[str, bool, str]] = set()
 
     def check(self, parameters: Mapping[str, float], where: str = "") -> None:
@@ -42,6 +44,9 @@ class RangeCheck:
             margin = MARGIN * (high - low) or CONSTANT_MARGIN * abs(low)
             excess = max(low - value, value - high) - ROUNDING * abs(value)
             kind = name, value > high, f"{excess:e}".partition("e")[2]
+            if name in self._logarithmic and 0 < low < high:
+                margin = MARGIN * math.log(high / low)
+                excess = math.log(max(low / value, value / high)) if value > 0 else math.inf
             if excess > margin and kind not in self._warned:
                 self._warned.add(kind)
                 log.warning(

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import HasDetector, NormalisesByChannel, supports
 from workflow.config.loader import Config
+from workflow.contract import DataContract
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
@@ -65,7 +68,7 @@ def build_ingest(
         stores_frames=stores_frames(plan),
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
-        check=ContractCheck(plan.chain, plan.contract),
+        check=_contract_check(plan),
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config),
         choice=BoxChoice.of(config, plan.chain),
@@ -112,3 +115,14 @@ def _why_no_masks(plan: Plan) -> str:
     if plan.normaliser is not None and not supports(plan.normaliser, NormalisesByChannel):
         return "only the default normaliser can mask them"
     return ""
+
+
+def _contract_check(plan: Plan) -> ContractCheck:
+    """Begin the contract with what only the config shows."""
+    ensemble = plan.config.source.ensemble
+    logarithmic = ensemble.logarithmic if ensemble else ()
+    return ContractCheck(
+        plan.chain,
+        replace(plan.contract or DataContract(), logarithmic=logarithmic),
+        relative_positions=ModelAttributes(plan.model).relative_positions,
+    )

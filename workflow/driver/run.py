@@ -146,7 +146,7 @@ class Run(BaseRun):
 
     def _describe_model(self) -> dict[str, Any]:
         """Leave out the ranges, as validation samples may lie where training has yet to go."""
-        contract = replace(self.ingest.in_flight.contract(), ranges={})
+        contract = replace(self.ingest.in_flight.contract(), ranges={}, region=())
         return checkpoint_metadata(self.plan, "") | contract.to_stored()
 
     def _train(self) -> None:

@@ -32,7 +32,8 @@ def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]
     """
     chain = for_trained_model([stage for stage in chain if not supports(stage, NamesParameters)])
     contract = DataContract.from_stored(about)
-    pipeline = Pipeline(chain, seed=0, contract=replace(contract, edge_length=0), where=path)
+    unseen = replace(contract, edge_length=0, region=(), ranges={})  # the model compares these
+    pipeline = Pipeline(chain, seed=0, contract=unseen, where=path)
     windows = pipeline.windows
     span = (windows.history - 1) * windows.stride + 1 if windows and windows.history else 0
     *_, series = read_simulations([path], chain, source_config(about), "file", contract=contract)

@@ -7,7 +7,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -48,6 +48,7 @@ class Settings:
     lossless: bool = False
     readers: int = 1
     wait: float = 60.0
+    parameters: Mapping[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         lowest = {"actors": 0, "threads": 1, "draws": 1, "queue": 2, "readers": 0, "wait": 0}
@@ -159,7 +160,7 @@ def infer(
         del predictor
         if "tiles" not in about:
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)
-        source = Source(on, chain, about, settings.wait)
+        source = Source(on, chain, about, settings.wait, settings.parameters)
         executor = stack.enter_context(closing(_executor(settings.actors)))
         pool = ActorPool(
             executor, settings.actors or 1, returns_truth=out.suffix == PARAVIEW, **arguments

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from workflow.abilities.transform_abilities import parameter_names
 from workflow.contract import DataContract
 from workflow.errors import ConfigError
 from workflow.ingest.local.offline import (
@@ -18,14 +19,18 @@ from workflow.ingest.local.offline import (
 )
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.unseen_data import is_stream, read_simulations, source_config
+from workflow.plugins import suggest_name
 from workflow.protocols import Transform
 from workflow.streams.readers.copier import POLL_S
+from workflow.types import Dropped, Frame
 
 WAIT_S = 0.05  # longest wait between two checks for a stop request
 
 
 class Source:
     """One simulation, over all restart generations, as far as it fits a model's contract.
+
+    `parameters` replace the simulation's own. One that the model does not take raises ConfigError.
 
     Attributes:
         live: Whether the first series is an SST stream.
@@ -38,9 +43,16 @@ class Source:
         chain: Sequence[Transform],
         header: Mapping[str, Any],
         wait_s: float,
+        parameters: Mapping[str, float] | None = None,
     ) -> None:
         self._contract = DataContract.from_stored(header)
         self._chain = chain
+        self._parameters = parameters or {}
+        listed = (names or () for names in parameter_names(chain))
+        known = {*self._contract.parameters}.union(*listed)
+        for name in self._parameters.keys() - known:
+            hint = suggest_name(name, known) if known else " It has none."
+            raise ConfigError(f"--parameter: the model has no parameter '{name}'.{hint}")
         found = read_simulations(
             paths, chain, source_config(header), "infer", contract=self._contract, wait_s=wait_s
         )
@@ -58,7 +70,13 @@ class Source:
             pipeline = Pipeline(self._chain, seed=0, contract=self._contract, where=series.path)
             with closing(series.iterations) as iterations:
                 for item in iterations:
-                    yield item and replace(item, frames=[*map(pipeline.admit, item.frames)])
+                    frames = map(self._with_parameters, item.frames if item else ())
+                    yield item and replace(item, frames=[*map(pipeline.admit, frames)])
+
+    def _with_parameters(self, frame: Frame | Dropped) -> Frame | Dropped:
+        if isinstance(frame, Dropped):
+            return frame
+        return replace(frame, parameters={**frame.parameters, **self._parameters})
 
 
 @dataclass(frozen=True, kw_only=True)

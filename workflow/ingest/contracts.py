@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -58,11 +59,11 @@ class FrameDescriber:
         detectors = [
             frame.arrays[p].tobytes() for p in (*DIRECTIONS, FREQUENCIES) if p in frame.arrays
         ]
-        length = self._graphs[0].edge_length(frame) if self._graphs else 0.0
+        meshes = [graph.describe_mesh(frame) for graph in self._graphs[:1]]
         shape = [*frame.arrays], frame.units, frame.dimensions, frame.box.domain
-        facts = shape, [*frame.parameters], frame.interval, detectors, length
+        facts = shape, [*frame.parameters], frame.interval, detectors, meshes
         if facts != self._latest[0]:
-            described = replace(self._describe(frame), edge_length=length)
+            described = reduce(DataContract.including, meshes, self._describe(frame))
             self._latest = facts, with_arrays(described, self._chain)
         return self._latest[1]
 
@@ -160,18 +161,26 @@ class ContractCheck:
         chain: The transforms, in order.
         contract: That of a trained model. What it lacks is taken from the first data that has it.
         where: Starts each warning.
+        relative_positions: Whether the model sees a mesh's place only through its channels.
 
     Attributes:
         contract: The contract so far. It is another object after each change.
     """
 
     def __init__(
-        self, chain: Sequence[Transform], contract: DataContract | None = None, where: str = ""
+        self,
+        chain: Sequence[Transform],
+        contract: DataContract | None = None,
+        where: str = "",
+        *,
+        relative_positions: bool = False,
     ) -> None:
         self._chain = chain
         self._where = where
-        self._infers_interval = not (contract and contract.interval)
+        self._relative_positions = relative_positions
         self.contract = contract or DataContract()
+        known = {"interval": self.contract.interval, "mesh region": self.contract.region}
+        self._inferred = {topic for topic, value in known.items() if not value}  # from all data
         self._accepted: DataContract | None = None  # the latest
         self._warned: set[str] = set()
 
@@ -180,12 +189,14 @@ class ContractCheck:
         if data == self._accepted:
             return ""
         found = differences(self.contract, data, moved=not first)
-        if self._infers_interval:
-            found = [difference for difference in found if difference.topic != "interval"]
+        found = [difference for difference in found if difference.topic not in self._inferred]
         if refusal := self.judge([*found, *self._parameters(data)]):
             return refusal
         self._accepted = data
         merged = with_arrays(self.contract.including(data), self._chain)
+        labels = (one.label for one in merged.channels(merged.arrays))
+        if self._relative_positions and not any("/position" in label for label in labels):
+            merged = replace(merged, region=())
         if merged != self.contract:
             self.contract = merged
         return ""

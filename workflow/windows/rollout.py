@@ -2,11 +2,12 @@
 
 Validation, `billow evaluate` and `Surrogate.rollout` all advance their frames here. Arrays have the
 shape (samples, channels, *grid), and an input begins with `history` frames of the target; see
-`workflow.windows.steps`.
+`workflow.windows.steps`. They may be tensors instead, for which nothing waits for a GPU.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -14,6 +15,12 @@ import numpy as np
 from workflow.types import Array
 
 ArrayOrTensor = TypeVar("ArrayOrTensor", bound=Any)
+
+
+def library_of(values: object) -> Any:
+    """Return torch for a tensor, and otherwise NumPy. The functions used here are alike in both."""
+    torch = sys.modules.get("torch")
+    return torch if torch and isinstance(values, torch.Tensor) else np
 
 
 def latest_frame(inputs: ArrayOrTensor, history: int, channels: int) -> ArrayOrTensor:
@@ -25,8 +32,9 @@ def latest_frame(inputs: ArrayOrTensor, history: int, channels: int) -> ArrayOrT
 
 def masked_like(reference: Array, array: Array) -> Array:
     """Return `array` with NaN in the invalid (NaN) cells of `reference`."""
-    invalid = np.isnan(reference)
-    return np.where(invalid, np.nan, array) if invalid.any() else array
+    xp = library_of(array)
+    invalid = xp.isnan(reference)
+    return array if xp is np and not invalid.any() else xp.where(invalid, np.nan, array)
 
 
 class Memory(Protocol):
@@ -58,6 +66,7 @@ class Rollout:
     """
 
     def __init__(self, frames: Array, history: int, memory: Memory | None = None) -> None:
+        self._xp = library_of(frames)
         self._memory = memory
         self._frames = memory.start(frames) if memory else frames
         self._channels = frames.shape[1] // history
@@ -67,15 +76,16 @@ class Rollout:
 
     def next_input(self, *given: Array) -> Array:
         """Return the frames, followed by any channels that are given for the next step."""
-        return np.concatenate([self._frames, *given], axis=1)
+        inputs: Array = self._xp.concatenate([self._frames, *given], axis=1)
+        return inputs
 
     def advance(self, output: Array) -> None:
         """Replace the oldest frame by an output, which has the shape of `start`."""
-        if not (np.isfinite(output) | np.isnan(self.start)).all():
-            self.diverged = True
+        xp = self._xp
+        self.diverged = self.diverged | ~(xp.isfinite(output) | xp.isnan(self.start)).all()
         newest = masked_like(self.start, output)
         if self._memory:
             self._frames = self._memory.advance(self._frames, newest)
         else:
-            self._frames = np.concatenate([self._frames[:, self._channels :], newest], axis=1)
+            self._frames = xp.concatenate([self._frames[:, self._channels :], newest], axis=1)
         self.steps += 1

@@ -60,7 +60,11 @@ learners:
   optimizer: {use: "learners.optimizers:Adam", lr: 0.01, clip_norm: 1}
 """
 DEVICES = """
+torch.manual_seed(101)
 on_cpu = billow.load_model("first.safetensors", trust="mine", device="cpu")
+assert torch.cuda.initial_seed() == 101
+steps = [model.rollout(x[:, :1], 2, parameters={"speed": 0.5}) for x in (start, start.cuda())]
+assert steps[1].is_cuda and steps[0].allclose(steps[1].cpu())
 assert next(model.network.parameters()).is_cuda and next(on_cpu.network.parameters()).is_cpu
 for function in (model, model.module(), on_cpu):
     for x in (start, start.cuda()):
@@ -119,6 +123,7 @@ def test_one_gpu_trains_without_nccl_and_then_serves_the_model(python, command):
     assert summary_like_the_cpus(folder=run)["warnings"] == []
     assert [event["learners"] for event in events("reduce/group", run)] == [["learner-0"]] * 2
     assert events("callback/numbers", run)[-1]["terms"] == {"on_cpu": 1}
+    assert events("learner/gpu", run)[0]["memory_bytes"] > 0
 
     command("export", run, "--out", "first.safetensors", **one)
     for words in (["evaluate", run], ["infer", run, "--out", "p.bp5"]):

@@ -22,6 +22,7 @@ from tests.support.runs import run_in
 from workflow.cli.app import main
 
 PREFIX = os.environ.get("BILLOW_MPI_PREFIX", "")  # has g++ and gfortran
+ONNXRUNTIME = os.environ.get("BILLOW_ONNXRUNTIME", "")
 EXAMPLE = Path(billow.__file__).parents[1] / "examples/closure"
 RNG = np.random.default_rng(0)
 
@@ -153,7 +154,7 @@ def test_a_solver_takes_up_each_checkpoint(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.skipif(not PREFIX, reason="needs BILLOW_MPI_PREFIX")
+@pytest.mark.skipif(not (PREFIX and ONNXRUNTIME), reason="see CONTRIBUTING.md")
 def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     (tmp_path / "log").mkdir()
@@ -165,12 +166,14 @@ def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
         assert training.wait(timeout=700) == 0, training.output()
         assert solvers.wait(timeout=60) == 0, solvers.output()
     assert len(set(re.findall(r"weights of step (\d+)", solvers.output()))) > 2
-    with started(tmp_path, "export", "run", "--format", "torchscript", "--out", "m.pt") as export:
-        assert export.wait(timeout=120) == 0, export.output()
     compilers = os.environ | {"PATH": f"{PREFIX}/bin:{os.environ['PATH']}"}
-    subprocess.run(["make", f"PYTHON={sys.executable}"], env=compilers, check=True)
-    printed = subprocess.check_output([*script, "test", "m.pt", "./coarse"], text=True)
-    plain, corrected, difference = (float(line.split()[-1]) for line in printed.splitlines())
-    print(printed)
-    assert corrected < plain / 10
-    assert difference < 1e-5
+    make = ["make", f"PYTHON={sys.executable}", f"ONNXRUNTIME={ONNXRUNTIME}"]
+    for program, file in (("coarse", "m.onnx"), ("coarse_libtorch", "m.torchscript")):
+        with started(tmp_path, "export", "run", "--out", file) as export:
+            assert export.wait(timeout=120) == 0, export.output()
+        subprocess.run([*make, program], env=compilers, check=True)
+        printed = subprocess.check_output([*script, "test", "m.onnx", f"./{program}", file])
+        plain, corrected, difference = (float(line.split()[-1]) for line in printed.splitlines())
+        print(printed)
+        assert corrected < plain / 10
+        assert difference < 1e-5

@@ -36,8 +36,7 @@ def environment(folder):
     if not PACKAGES.exists():
         install = sys.executable, "-m", "pip", "install", "--no-deps", "--no-compile"
         _run(*install, "--target", PACKAGES, f"torch=={TORCH}", *HEADERS)
-        shutil.rmtree(PACKAGES / "nvidia/cu13/lib")  # PyTorch would prefer the real runtime
-    _build(folder)
+    build(folder, PACKAGES)
     return os.environ | {
         "PYTHONPATH": os.pathsep.join(map(str, [HERE / "site", PACKAGES, ROOT])),
         "LD_LIBRARY_PATH": str(folder),
@@ -54,10 +53,10 @@ def _symbols(*options):
     return {line.split()[-1] for line in _run("nm", *options).splitlines()}
 
 
-def _needed_symbols():
+def _needed_symbols(packages):
     """Return what PyTorch takes from each of NVIDIA's libraries."""
     libraries, undefined = {"libcuda.so.1", "libnvidia-ml.so.1"}, set()
-    for file in PACKAGES.glob("torch/lib/*.so"):
+    for file in packages.glob("torch/lib/*.so"):
         linked = re.findall(r"NEEDED.*\[(.*)\]", _run("readelf", "-d", file))
         libraries.update(filter(NVIDIA.match, linked))
         undefined |= _symbols("-D", "--undefined-only", file)
@@ -72,12 +71,14 @@ def _needed_symbols():
     return {library: symbols[library] for library in libraries}
 
 
-def _build(folder):
+def build(folder, packages):
+    """Build the mock for a folder with PyTorch and the `HEADERS`."""
+    shutil.rmtree(packages / "nvidia/cu13/lib", ignore_errors=True)  # PyTorch would prefer that
     mock, stubs, versions = folder / "runtime.o", folder / "stubs.c", folder / "versions"
-    include = PACKAGES / "nvidia/cu13/include"
+    include = packages / "nvidia/cu13/include"
     _run("g++", "-O2", "-fPIC", "-c", "-std=c++17", "-I", include, HERE / "runtime.cpp", "-o", mock)
     mocked = _symbols("--defined-only", "-g", mock)
-    needed = _needed_symbols()
+    needed = _needed_symbols(packages)
     runtime = next(library for library in needed if library.startswith("libcudart"))
     for library in [runtime, *needed.keys() - {runtime}]:
         stubs.write_text("".join(f"long {n}() {{ return 0; }}\n" for n in needed[library] - mocked))

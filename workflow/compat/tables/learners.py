@@ -19,6 +19,8 @@ MODULES: dict[str, str] = {
     "learners.compiled": "learners.runtime.compiled",
     "learners.pretrained": "learners.replica.pretrained",
     "learners.rollout": "learners.inference.rollout",
+    "learners.deploy.methods": "learners.inference.methods",
+    "learners.deploy.normalisation": "learners.inference.normalisation",
     "learners.trust": "learners.inference.trust",
     "learners.fill_values": "learners.inference.fill_values",
     "learners.change_scale": "learners.components.change_scale",

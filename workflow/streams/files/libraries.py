@@ -12,11 +12,12 @@ from workflow.errors import ConfigError
 VTK_INDEXES = (".pvd", ".series", ".foam", ".nek5000", ".case")  # list the files of all outputs
 VTK_WHOLES = (".pvtu", ".pvti", ".pvtr", ".pvtk", ".vtm", ".vtmb", ".vtpd")  # of one output
 VTK_FILES = (".vtu", ".vti", ".vtr", ".vts", ".vtp", ".vtk")
+STL = ".stl"  # a surface without values, which is read only if it is named
 VTK_CONTAINERS = (".vtkhdf", ".cgns", ".e", ".exo", ".ex2", ".exii")  # HDF5 or NetCDF inside
 CONTROL_FILE = Path("system", "controlDict")  # stands for its OpenFOAM case
 GRIB = (".grib", ".grib2", ".grb", ".grb2")
 ENGINE_OF_SUFFIX = {
-    **dict.fromkeys((*VTK_INDEXES, *VTK_WHOLES, *VTK_FILES), "vtk"),
+    **dict.fromkeys((*VTK_INDEXES, *VTK_WHOLES, *VTK_FILES, STL), "vtk"),
     **dict.fromkeys((".pt", ".pth"), "torch"),
     **dict.fromkeys(GRIB, "xarray"),
 }

@@ -22,6 +22,7 @@ from workflow.streams.files.engines import (
 )
 from workflow.streams.files.libraries import (
     CONTROL_FILE,
+    STL,
     VTK_INDEXES,
     VTK_WHOLES,
     library_engine,
@@ -322,7 +323,7 @@ def _series_for_libraries(folder: Path, engine: str | None, depth: int) -> list[
     entries = [entry for entry in _entries(folder) if not entry.name.startswith(".")]
     wanted = LIBRARY_ENGINES if engine is None else (engine,)
     families = [files for files in _families(entries) if library_engine(files[0]) in wanted]
-    files = [file for family in families for file in family]
+    files = [file for family in families for file in family if file.suffix.lower() != STL]
     if indexes := [file for file in files if file.suffix in VTK_INDEXES]:
         return indexes
     wholes = [file for file in files if file.suffix in VTK_WHOLES]

@@ -73,7 +73,7 @@ class Fields:
         spacing = np.array([dimension.spacing or 1.0 for dimension in cells])
         named = {}
         for key, view in self.views.items():
-            if view.info.dimensions or declared:
+            if view.info.dimensions or declared or len({*self.shapes.values()}) > 1:
                 dimensions = self._dimensions(view, grid)
                 self._output.outputs.known.setdefault(key, dimensions)
                 named[f"{key}/{DIMENSIONS}"] = json.dumps(dimensions)
@@ -100,6 +100,9 @@ class Fields:
         labels = self._output.outputs.labels(view.spec, view.info)
         chosen = tuple(labels[i] for i in view.components) if labels else ()
         known = {**grid, "component": Dimension("component", values=chosen)}
+        for axis, scale in zip_longest(view.spec.axes, view.info.scales, fillvalue=""):
+            if axis in grid and view.lengths[axis] not in (1, grid[axis].size):  # another grid
+                known[axis] = self._described(Dimension(axis, scale, view.lengths[axis]))
         found = []
         for axis, name in zip_longest(view.spec.axes, view.info.dimensions, fillvalue=""):
             dimension = known.get(axis, Dimension(axis))
@@ -127,8 +130,10 @@ class Fields:
     def _vector_of(self, axis: Any) -> str:
         """Return the declared coordinates of an axis if the data has them, or else the file's."""
         declared = self._output.layout.coordinates.get(axis, "")
-        if declared and self._output.small(declared) is not None:
-            return declared
+        if declared and (values := self._output.small(declared)) is not None:
+            lacks_field = len(self.views) < len(self._output.layout.fields)  # whose they may be
+            if not lacks_field or _fits(values, self._grid[axis]):
+                return declared
         scales = (
             scale
             for view in self.views.values()
@@ -160,18 +165,21 @@ class Fields:
     def _grid_dimension(self, axis: Any) -> Dimension:
         """Describe an axis of the grid as it is read."""
         name = self._vector_of(axis)
-        dimension = Dimension(axis, name, self._grid[axis])
         if axis == "x" and self._known_x and self._order_x is not None:
             return self._known_x
-        if (values := self._coordinates(name)) is None:
-            return dimension
-        if values.size not in values.shape or abs(values.size - self._grid[axis]) > 1:
-            if axis not in self._output.layout.coordinates:
-                return dimension
+        values = self._coordinates(name) if axis in self._output.layout.coordinates else None
+        if values is not None and not _fits(values, self._grid[axis]):
             raise DataError(
                 f"source.layout.coordinates.{axis}: '{name}' has the shape {values.shape}, but the "
                 f"fields have {self._grid[axis]} cells along {axis}. Check the order of their axes."
             )
+        return self._described(Dimension(axis, name, self._grid[axis]))
+
+    def _described(self, dimension: Dimension) -> Dimension:
+        """Add what the coordinates of a dimension's name show."""
+        axis, values = dimension.axis, self._coordinates(dimension.name)
+        if values is None or not _fits(values, dimension.size):
+            return dimension
         if spacing := uniform_spacing(values):
             falling = as_labels(values.real) if spacing < 0 and axis not in self._reversed else ()
             origin = float(values.real.min())
@@ -223,6 +231,11 @@ class Fields:
                 repeated = part if part.shape == span[1] else np.broadcast_to(part, span[1]).copy()
                 found[(key, component), span] = repeated
         return [found[self.components[path], (tuple(s), tuple(n))] for path, (s, n) in wanted]
+
+
+def _fits(values: Array, cells: int) -> bool:
+    """Return whether a vector has the coordinates of so many cells, or of their edges."""
+    return values.size in values.shape and abs(values.size - cells) <= 1
 
 
 def _repeats(view: ArrayView, axis: str) -> bool:

@@ -113,7 +113,7 @@ class FixedSet:
         Raises:
             ConfigError: Its order was not the only difference.
         """
-        training = replace(training, step=step.known if step else None, ranges={})
+        training = replace(training, step=step.known if step else None, ranges={}, region=())
         if all(self._fits(training, step, own, check) for own, check in self._contracts):
             return False
         self._read_all(training)

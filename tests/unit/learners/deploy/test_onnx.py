@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from learners import surrogate
-from learners.deploy.normalisation import Scaling
 from learners.deploy.onnx_file import open_session
+from learners.inference.normalisation import Scaling
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.errors import CheckpointError, ConfigError, DataError
 

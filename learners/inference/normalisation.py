@@ -1,17 +1,84 @@
-"""A run's normaliser as torch operations, for use inside an exported graph."""
+"""Apply a run's normaliser to tensors: by calling it, or as torch operations."""
 
 from __future__ import annotations
+
+from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.surrogate import Surrogate
+from learners.inference.trained import TrainedModel
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
 CLIP_ROWS = 16  # RunningNormaliser clips outliers only in samples of at least this many rows
 PROBE = 2.0**20  # a normalised value so large that the mean does not round away the slope
+
+
+class Scaler(Protocol):
+    """Converts an array (samples, ...) to the network's units and device, and back."""
+
+    def normalise(self, name: str, x: Tensor) -> Tensor: ...
+
+    def denormalise(self, name: str, y: Tensor) -> Tensor: ...
+
+
+class ArrayScaler:
+    """Calls the normaliser, which may be any function of arrays. Physical values are on the CPU."""
+
+    def __init__(self, trained: TrainedModel) -> None:
+        self._trained = trained
+
+    def normalise(self, name: str, x: Tensor) -> Tensor:
+        trained = self._trained
+        given = x.double() if x.dtype == torch.bfloat16 else x
+        exact = f"{name}/float64" in trained.moments and x.dtype != torch.float32
+        physical = given.numpy().astype(np.float64 if exact else np.float32, copy=False)
+        normal = np.require(trained.normalised(name, physical), np.float32, ["C", "W"])
+        is_callers = np.may_share_memory(normal, physical)  # and a model may work in place
+        return torch.from_numpy(normal).to(trained.device, non_blocking=True, copy=is_callers)
+
+    def denormalise(self, name: str, y: Tensor) -> Tensor:
+        return torch.from_numpy(np.require(self._trained.array(name, y), requirements=["C", "W"]))
+
+
+class TensorScaler(nn.Module):
+    """Has a `Scaling` for each array, which is made when the shape of that is first seen."""
+
+    def __init__(self, trained: TrainedModel) -> None:
+        super().__init__()
+        self._trained = trained
+        self._scalings = nn.ModuleList()
+        self._places: dict[tuple[str, int], int] = {}  # their indices, by array and number of axes
+
+    def check(self, name: str, x: Tensor) -> None:
+        """Raise DataError if the normaliser would refuse this number of channels."""
+        if self._trained.normaliser is not None:
+            self._scaling(name, x).check(x)
+
+    def normalise(self, name: str, x: Tensor) -> Tensor:
+        if self._trained.normaliser is None:
+            return x.float()
+        return self._scaling(name, x).normalise(x)
+
+    def denormalise(self, name: str, y: Tensor) -> Tensor:
+        if self._trained.normaliser is None:
+            return y
+        return self._scaling(name, y, is_normalised=True).denormalise(y)
+
+    def _scaling(self, name: str, tensor: Tensor, *, is_normalised: bool = False) -> Scaling:
+        key = name, tensor.ndim
+        if key not in self._places:
+            if is_normalised:
+                example = self._trained.array(name, tensor)
+            else:
+                example = tensor.detach().cpu().numpy()
+            self._scalings.append(Scaling(self._trained, name, example).to(tensor.device))
+            self._places[key] = len(self._scalings) - 1
+        scaling = self._scalings[self._places[key]]
+        assert isinstance(scaling, Scaling)
+        return scaling
 
 
 class Scaling(nn.Module):
@@ -31,7 +98,7 @@ class Scaling(nn.Module):
     _mean: Tensor
     _std: Tensor
 
-    def __init__(self, surrogate: Surrogate, name: str, example: Array) -> None:
+    def __init__(self, surrogate: TrainedModel, name: str, example: Array) -> None:
         super().__init__()
         self._name = name
         normaliser, moments = surrogate.normaliser, surrogate.moments

@@ -1,0 +1,120 @@
+"""Compare the arrays of a call with as much of the model's contract as they show."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from learners.data.inputs import Shape, fits
+from learners.inference.boundaries import Boundaries
+from learners.inference.parameters import ParameterInputs
+from learners.inference.trained import TrainedModel
+from workflow.abilities.context_arrays import without_context
+from workflow.contract import DataContract, Difference
+from workflow.contract.comparison import describe_mesh, mesh_differences
+from workflow.errors import DataError
+from workflow.windows.steps import EDGES, INPUT, POSITIONS
+
+log = logging.getLogger(__name__)
+
+
+class InputCheck:
+    """Refuses what the model cannot take, and warns once of each doubt."""
+
+    def __init__(
+        self,
+        trained: TrainedModel,
+        needs: Mapping[str, Shape],
+        parameters: ParameterInputs,
+        boundaries: Boundaries,
+    ) -> None:
+        self._contract = trained.contract
+        self._samples = {name: array.shape[1:] for name, array in trained.examples.items()}
+        self._needs = needs
+        self._parameters = parameters
+        self._boundaries = boundaries
+        self._warned: set[str] = set()
+        self._grids: set[tuple[int, ...]] = set()  # that were compared elsewhere
+        self._last_shapes: list[torch.Size] = []
+
+    def require_names(self, arrays: Any) -> None:
+        """Raise DataError unless these are arrays of the model, by name."""
+        if not hasattr(arrays, "keys"):
+            raise DataError(
+                f"The surrogate takes a dict of the arrays {sorted(self._needs)}, got "
+                f"{type(arrays).__name__}."
+            )
+        if unknown := sorted(without_context(arrays).keys() - self._needs.keys()):
+            raise DataError(
+                f"The surrogate accepts the arrays {sorted(self._needs)}, got '{unknown[0]}'."
+                f"{self._parameters.advice()} `examples` has samples of them."
+            )
+
+    def require_shapes(self, tensors: Mapping[str, Tensor]) -> None:
+        """Raise DataError unless the model can take tensors of these shapes and types."""
+        for name, tensor in tensors.items():
+            if problem := self._problem(name, tensor):
+                raise DataError(f"surrogate: '{name}' {problem}")
+            self._parameters.require_channels(name, tensor.shape[1:], self._samples.get(name))
+        counts = [tensor.shape[0] for tensor in tensors.values()]
+        if any(count != counts[0] for count in counts):
+            raise DataError(f"surrogate: arrays have different numbers of samples: {counts}.")
+
+    def _problem(self, name: str, tensor: Tensor) -> str:
+        shape, wanted, sample = tuple(tensor.shape), self._needs[name], self._samples.get(name)
+        if tensor.is_complex():
+            return "is complex. Pass its real and imaginary parts as channels."
+        if wanted is None and sample is not None and len(shape) != 1 + len(sample):
+            return f"must have a leading axis of samples, as in {(1, *sample)}, got {shape}."
+        if not (shape and fits(shape[1:], wanted)):
+            return f"must have samples, each of shape {wanted} (None: any), got {shape}."
+        if shape[0] == 0:
+            return "must have one or more samples. An export has no `examples` if they are large."
+        return ""
+
+    def note_compared(self, arrays: Mapping[str, Any]) -> None:
+        """Record the grid of a file, which shows more of it than its arrays."""
+        self._grids.update(array.shape[2:] for array in arrays.values())
+
+    def compare(self, tensors: Mapping[str, Tensor]) -> None:
+        """Look at the values. That waits for a GPU, so there it happens only if a shape is new."""
+        if torch.overrides.has_torch_function([*tensors.values()]):  # as in an export
+            return
+        shapes = [tensor.shape for tensor in tensors.values()]
+        if shapes == self._last_shapes and not all(x.is_cpu for x in tensors.values()):
+            return
+        with suppress(RuntimeError):  # under `torch.func`, a tensor has no values
+            self._parameters.check_ranges(tensors)
+            if INPUT in tensors:
+                self._boundaries.check(tensors[INPUT])
+            for topic, text, doubt in [*self._of_grid(tensors), *self._of_meshes(tensors)]:
+                if topic not in self._warned:
+                    self._warned.add(topic)
+                    log.warning("%s. %s", text, doubt)
+        self._last_shapes = shapes
+
+    def _of_grid(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
+        if INPUT in tensors and INPUT in self._samples:
+            known, found = self._samples[INPUT][1:], tuple(tensors[INPUT].shape[2:])
+            if found != known and found not in self._grids and _is_whole(known, self._contract):
+                text = f"The grid has {found} cells, but the model uses {known}"
+                yield Difference("grid", text, "Check the order of the axes, and the cell size.")
+
+    def _of_meshes(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
+        if POSITIONS not in tensors or not (self._contract.edge_length or self._contract.region):
+            return
+        for i, positions in enumerate(tensors[POSITIONS].numpy(force=True)):
+            edges = tensors[EDGES][i].numpy(force=True) if EDGES in tensors else None
+            with suppress(IndexError, ValueError):  # the network reports what is wrong with it
+                yield from mesh_differences(self._contract, describe_mesh(positions, edges))
+
+
+def _is_whole(grid: tuple[int, ...], contract: DataContract) -> bool:
+    """Return whether a sample has the whole grid. Patches, tiles and meshes may have any size."""
+    sizes = ([axis.size for axis in axes if axis.size] for axes in contract.dimensions.values())
+    return sorted(grid) in map(sorted, sizes)
