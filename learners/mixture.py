@@ -96,6 +96,10 @@ class CloudMixture:
         return in_score_units(lambda units: terms)  # each cloud is standardised, so it has none
 
     @property
+    def copies_moments(self) -> bool:
+        return True
+
+    @property
     def cloud(self) -> str:
         return self.array
 

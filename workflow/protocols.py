@@ -394,7 +394,8 @@ class Imagines(Protocol):
         Returns:
             `clouds`, normalised particles of shape (batch, points, features); `array`, the name of
                 the corresponding input; and `way`, a description of how they were generated. If the
-                model generates no particles, only `way`, giving the reason.
+                model generates no particles, only `way`, giving the reason. An optional `copied`
+                says that the clouds have their mean and spread from the input.
         """
         ...
 

@@ -121,7 +121,7 @@ def loads(folder: Path, events: int) -> list[dict[str, Any]]:
         for first in range(0, events, len(block)):
             lines.writelines(block[: events - first])
     size = file.stat().st_size / 1e6
-    ours_s = timed(lambda: load_run(folder))
+    ours_s = timed(lambda: dict(load_run(folder).tables))
     few = min(events, BY_HAND)
     by_hand_s = timed(lambda: _by_hand(file, few))
     return [

@@ -443,7 +443,8 @@ class Evaluation:
             panels = [box_figure.Panel(box, self._clouds(box.sample)) for box in chosen]
             figure = box_figure.BoxFigure(panels, self._cloud, self._trained.spectra, axes or {})
             figure.save(folder / "boxes.png", title)
-            plots.draw_vortex_map(self.seen, folder / "vortices.png", title)
+            is_learnt = not ModelAttributes(self._trained.model).copies_moments
+            plots.draw_vortex_map(self.seen, folder / "vortices.png", title, of_model=is_learnt)
         if any(seen.latent is not None for seen in self.seen):
             plots.draw_latents(self.seen, folder / "latents.png", title)
 

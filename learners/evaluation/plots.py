@@ -94,15 +94,17 @@ def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     pyplot.close(figure)
 
 
-def draw_vortex_map(seen: Sequence[BoxResult], path: Path, title: str) -> None:
-    """Plot the true and the model's vortex scores over simulation time and space."""
+def draw_vortex_map(
+    seen: Sequence[BoxResult], path: Path, title: str, *, of_model: bool = True
+) -> None:
+    """Plot the true and, if wanted, the model's vortex scores over simulation time and space."""
     pyplot = _pyplot()
     truth, model = [s.true_vortex_score for s in seen], [s.vortex_score for s in seen]
     found = vortex_map([s.sample for s in seen], truth, model)
-    figure, both = pyplot.subplots(1, 2, figsize=(10, 3.8), layout="constrained", sharey=True)
-    for axes, name, scores in zip(
-        both, ("truth", "model"), (found.truth, found.model), strict=True
-    ):
+    maps = {"truth": found.truth} | ({"model": found.model} if of_model else {})
+    figure = pyplot.figure(figsize=(5 * len(maps), 3.8), layout="constrained")
+    (both,) = figure.subplots(1, len(maps), sharey=True, squeeze=False)
+    for axes, (name, scores) in zip(both, maps.items(), strict=True):
         image = axes.imshow(
             scores,
             origin="lower",

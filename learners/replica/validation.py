@@ -217,7 +217,8 @@ class ValidatingReplica(ModelReplica):
             way = "from latents"
         else:
             return {"way": f"{type(model).__name__} does not generate particles"}
-        return {"clouds": clouds.cpu().numpy(), "array": cloud, "way": way}
+        copied = ModelAttributes(model).copies_moments
+        return {"clouds": clouds.cpu().numpy(), "array": cloud, "way": way, "copied": copied}
 
     @contextmanager
     def _evaluating(self, network: torch.nn.Module) -> Iterator[None]:

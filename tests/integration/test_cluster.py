@@ -13,6 +13,7 @@ import yaml
 
 import billow
 from tests.support.gpu import with_stand_in
+from tests.support.pages import CHROMIUM
 from tests.support.runs import SMALL, with_numpy_learner
 from tests.support.slurm_site import ADDRESSES, LOCAL, Site, needs_slurm, wait_for
 from workflow.state.journal import read_journal, run_file
@@ -349,3 +350,39 @@ def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
     print("put 4 10", file=writer.stdin, flush=True)
     third = site.start("login", "python", "-c", READER)
     assert "13\n" in third.stdout
+
+
+@pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
+def test_a_browser_follows_a_job_through_a_proxy_from_the_queue_to_its_end(site):
+    def set_nodes(state):
+        site.run("login", "scontrol", "update", f"nodename={','.join(NODES)}", *state.split())
+
+    def shown_until(wanted):
+        for line in browser.stdout:
+            print(line, end="")
+            assert line.split()[0] not in ("lost", "failed"), line
+            if line.startswith(wanted):
+                return line
+        raise AssertionError(f"the page never showed '{wanted}'")
+
+    set_nodes("state=drain reason=test")
+    said = site.billow("submit", "light.yaml", "--slurm", "--out", "run", "--time", 30)
+    folder, job = site.cwd / "run", said.partition("submitted job ")[2].split()[0]
+    (tunnel,) = (line for line in said.splitlines() if "ssh -t -L" in line)
+    url = site.start("login", *shlex.split(shlex.split(tunnel)[-1])).stdout.readline().split()[1]
+    assert len(url.split("/")[3]) > 20  # the token
+    program = "python", "-m", "tests.support.programs.proxied_browser", url
+    browser = site.start("login", "env", f"PYTHONPATH={ROOT}", *program)
+    assert f"job {job} is PENDING (" in shown_until("queued")
+
+    set_nodes("state=resume")
+    wait_for_event(folder, "run/heartbeat")
+    set_nodes("state=drain reason=test")
+    wait_for_event(folder, "learner/join")
+    site.run("login", "scancel", "--batch", "--signal=USR1", job)
+    shown_until("running")
+    shown_until("requeued")
+    set_nodes("state=resume")
+    shown_until("ended")
+    shown_until("drawn")
+    assert finish(folder)["status"] == "ended"

@@ -1,20 +1,48 @@
 """A page for tests: its server in a thread."""
 
 import json
+import os
+import shutil
 import threading
 from contextlib import contextmanager
 
+import pytest
 import yaml
 
 from workflow.page.server import PageServer, listen
 from workflow.state.journal import Journal
 
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+
 
 @contextmanager
-def page(folder, *, host="127.0.0.1", others=()):
+def browser():
+    """Debian's Chromium, which can reach only this machine."""
+    from playwright.sync_api import sync_playwright
+
+    if CHROMIUM is None:
+        message = "Chromium is not installed. Install it with `apt-get install chromium`."
+        if os.environ.get("BILLOW_REQUIRE_BROWSER"):  # set by .ci/run
+            pytest.fail(message)
+        pytest.skip(message)
+    with sync_playwright() as driver:
+        launched = driver.chromium.launch(
+            executable_path=CHROMIUM,
+            args=[
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+            ],
+        )
+        yield launched
+        launched.close()
+
+
+@contextmanager
+def page(folder, *, host="127.0.0.1", protected=False, **options):
     """The address of a server for this folder."""
-    listening, token, url = listen(host)
-    with PageServer(listening, folder, token=token, others=others) as server:
+    listening, token, url = listen(host, protected=protected)
+    with PageServer(listening, folder, token=token, **options) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield url

@@ -58,15 +58,13 @@ def find_job(folder: Path, address: str | None = None) -> Job | None:
         from workflow.jobs import ray_job
 
         return ray_job.find(address or manifest["address"], folder)
-    if manifest.get("scheduler") == "slurm":
-        return SlurmJob(manifest["id"], folder.resolve(), cluster=manifest.get("cluster", ""))
-    return None
+    return SlurmJob.of(manifest, folder)
 
 
 def print_tunnel(folder: Path) -> None:
     """Print the command that serves the live page from this host through SSH."""
     port = 20000 + zlib.crc32(bytes(folder)) % 10000  # login nodes have many users
-    watch = ["billow", "watch", str(folder), "--page", f"--port={port}"]
+    watch = ["billow", "watch", str(folder), "--page", "--token", f"--port={port}"]
     try:
         host = f"{getpass.getuser()}@{socket.gethostname()}"
     except (KeyError, OSError):  # a container's user may have no name
@@ -76,7 +74,7 @@ def print_tunnel(folder: Path) -> None:
         commands = [tunnel, watch]
     else:
         commands = [[*tunnel, shlex.join([sys.executable, "-m", *watch])]]
-    print(f"page: run this on your computer, then open http://127.0.0.1:{port}/")
+    print("page: run this on your computer, then open the address that it prints")
     for words in commands:
         print(f"  {shlex.join(words)}", flush=True)
 
@@ -99,7 +97,7 @@ def follow(job: Job) -> int:
 def watch_job(folder: Path, show: Callable[[], RunStatus], *, once: bool) -> None:
     """Call `show` for each start of a run, waiting while its job is queued or requeued."""
     try:  # `watch` contacts no server that a folder names
-        job = find_job(folder) if read_manifest(folder).get("scheduler") == "slurm" else None
+        job = SlurmJob.of(read_manifest(folder), folder)
         active = job is not None and job.status().active
     except ConfigError:  # the folder was copied from its cluster
         job, active = None, False

@@ -45,6 +45,9 @@ def add_options(command: argparse.ArgumentParser) -> None:
         metavar="ADDRESS",
         help="address to serve the page on; any other than 127.0.0.1 adds a token to the URL",
     )
+    command.add_argument(
+        "--token", action="store_true", help="add one on 127.0.0.1 too, for a shared machine"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -73,10 +76,15 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _serve(folders: list[Path], options: argparse.Namespace) -> None:
+    from workflow.jobs.queue_watch import QueueWatch
+    from workflow.page.run_folders import is_run
     from workflow.page.server import PageServer, listen
 
-    listening, token, url = listen(options.host, options.port)
-    with PageServer(listening, folders[0], token=token, others=folders[1:]) as server:
+    listening, token, url = listen(options.host, options.port, protected=options.token)
+    sweeps = [path for path in (*options.folders, *options.beside) if not is_run(path)]
+    with PageServer(
+        listening, folders[0], token=token, others=folders[1:], sweeps=sweeps, with_job=QueueWatch()
+    ) as server:
         print(f"page: {url}  (Ctrl-C to stop)", flush=True)
         try:
             server.serve_forever()

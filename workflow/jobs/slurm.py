@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, WITH_HOST, JobStatus, write_manifest
@@ -149,6 +151,13 @@ class SlurmJob:
     def __init__(self, job_id: str, folder: Path, *, cluster: str = "") -> None:
         self.id, self._folder = job_id, folder
         self._cluster = [f"--clusters={cluster}"] if cluster else []
+
+    @classmethod
+    def of(cls, manifest: Mapping[str, Any], folder: Path) -> SlurmJob | None:
+        """Return the job that a run folder's manifest names, if it is one of Slurm."""
+        if manifest.get("scheduler") != "slurm":
+            return None
+        return cls(manifest["id"], folder.resolve(), cluster=manifest.get("cluster", ""))
 
     def status(self) -> JobStatus:
         query = ("--noheader", "--states=all", f"--jobs={self.id}", "--format=%T|%R|%L|%o")

@@ -11,12 +11,13 @@ Example:
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import chain
 from operator import itemgetter
@@ -31,8 +32,8 @@ from workflow.errors import DataError
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
 from workflow.scoring.scores import verdict
-from workflow.state.journal import Event
-from workflow.state.journal_reader import EventBatches, require_journal_files
+from workflow.state.journal import Event, decode
+from workflow.state.journal_reader import EventBatches, EventSearch, require_journal_files
 from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
 from workflow.utils.garbage import collection_paused
@@ -168,19 +169,26 @@ class TableBuilder:
 
 def _fields(events: Sequence[Event]) -> Iterator[tuple[str, Sequence[Any]]]:
     """Yield the name and values of each field, expanding dicts into one column per key."""
-    for name in dict.fromkeys(chain.from_iterable(events)):
+    for name in _keys(events):
         if name == "event":
             continue
         values = _values(events, name)
         kinds = set(map(type, values))
         inner = [value if type(value) is dict else {} for value in values] if dict in kinds else []
-        keys = dict.fromkeys(chain.from_iterable(inner))
+        keys = _keys(inner)
         if not inner or len(keys) > MOST_NAMES:
             yield name, values
             continue
         yield from ((f"{name}/{key}", _values(inner, key)) for key in keys)
         if kinds - {dict, type(None)}:  # some values are not dicts
             yield name, [None if type(value) is dict else value for value in values]
+
+
+def _keys(events: Sequence[Mapping[str, Any]]) -> Collection[str]:
+    """Return all keys, in the order of their first use. Mostly the first event has them all."""
+    if events and len(set[str]().union(*events)) == len(events[0]):
+        return events[0].keys()
+    return dict.fromkeys(chain.from_iterable(events))
 
 
 def _values(events: Sequence[Mapping[str, Any]], name: str) -> Sequence[Any]:
@@ -193,19 +201,22 @@ def _values(events: Sequence[Mapping[str, Any]], name: str) -> Sequence[Any]:
 
 def _array(values: Sequence[Any], texts: dict[str, str]) -> Array | None:
     """Return an (n,) int, float, bool or object array, or None if all values are missing."""
-    kinds = set(map(type, values)) - {type(None)}
-    whole = kinds == {int} and None not in values
+    all_kinds = set(map(type, values))
+    kinds = all_kinds - {type(None)}
+    whole = all_kinds == {int}
     if not kinds:
         return None
-    if kinds == {bool} and None not in values:
+    if all_kinds == {bool}:
         return np.array(values)
     if kinds <= {int, float} or (
         kinds <= {int, float, str} and all(v in NOT_FINITE for v in values if type(v) is str)
     ):
         try:
-            return np.array(values, dtype=np.int64 if whole else np.float64)  # None becomes NaN
+            return np.fromiter(values, np.int64 if whole else np.float64)  # None becomes NaN
         except OverflowError:  # keep oversized integers as objects
             pass
+    if all_kinds == {list} and values.count(values[0]) == len(values):  # such as the learners
+        values = [values[0]] * len(values)
     shared = map(texts.setdefault, values, values) if kinds == {str} else values
     return np.fromiter(shared, dtype=object, count=len(values))
 
@@ -223,17 +234,103 @@ def _joined(pieces: Sequence[tuple[int, Array]], rows: int) -> Array:
     return column
 
 
+class JournalTables(Mapping[str, EventTable]):
+    """The tables by event name. Each is read when it is asked for, and all when they are listed."""
+
+    def __init__(self, folder: Path) -> None:
+        self._sizes = {file: file.stat().st_size for file in require_journal_files(folder)}
+        self._searches = [EventSearch(file, size) for file, size in self._sizes.items()]
+        self._tables: dict[str, EventTable] = {}
+        self.is_read = False
+        self.broken = self.torn = 0  # once it is
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(self._sizes.values())
+
+    def __getitem__(self, name: str) -> EventTable:
+        if not (self.is_read or name in self._tables):
+            batches = chain.from_iterable(search.batches(name) for search in self._searches)
+            self._tables |= self._built({name: batch} for batch in batches if batch)
+        return self._tables[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.read_all())
+
+    def __len__(self) -> int:
+        return len(self.read_all())
+
+    def read_all(self) -> dict[str, EventTable]:
+        """Return every table."""
+        if not self.is_read:
+            files = [EventBatches(file, size=size) for file, size in self._sizes.items()]
+            self._tables = self._built(map(_by_name, chain.from_iterable(files)))
+            self.is_read = True
+            self.broken = sum(file.broken for file in files)
+            self.torn = sum(file.torn for file in files)
+        return self._tables
+
+    def has_area(self, area: str) -> bool:
+        """Return whether any event has this prefix, as an identifier."""
+        if self.is_read or "_" in area:  # which may stand for any character
+            return area in self.areas()
+        with _explaining_loss():
+            return any(any(search.batches(f"{area}/")) for search in self._searches)
+
+    def areas(self) -> dict[str, dict[str, EventTable]]:
+        """Return every table by the identifiers of its prefix and of the rest of its name."""
+        areas: dict[str, dict[str, EventTable]] = defaultdict(dict)
+        for name, table in self.read_all().items():
+            area, _, quantity = name.partition("/")
+            areas[identifier(area)][identifier(quantity)] = table
+        return areas
+
+    def _built(self, batches: Iterable[Mapping[str, list[Event]]]) -> dict[str, EventTable]:
+        texts: dict[str, str] = {}
+        builders: dict[str, TableBuilder] = {}
+        with _explaining_loss(), collection_paused():
+            for batch in batches:
+                for name, events in batch.items():
+                    builders.setdefault(name, TableBuilder(name, texts)).add(events)
+            began_t = min(map(_first_time, self._sizes), default=0.0)
+            return {name: builders.pop(name).table(began_t) for name in sorted(builders)}
+
+
+def _first_time(file: Path) -> float:
+    with file.open("rb") as lines:
+        return next((float(event["t"]) for event, _ in map(decode, lines) if event), math.inf)
+
+
+@contextmanager
+def _explaining_loss() -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError as e:
+        raise DataError(f"{e.filename} has been moved or deleted. Load the run again.") from e
+
+
+def _is_special(name: str) -> bool:
+    """Copying and notebooks probe for such attributes, which must not read the journal."""
+    return name.startswith("_") and name.endswith("_")
+
+
 class TableGroup:
     """The tables that share an event prefix, such as `learner`, as attributes."""
 
     def __init__(self, name: str, tables: Mapping[str, EventTable]) -> None:
         self._name = name
-        self._tables = tables  # keyed by identifier
+        self._tables = tables  # those of the journal, or its own by identifier
+
+    def _own(self) -> Mapping[str, EventTable]:
+        tables = self._tables
+        return tables.areas()[self._name] if isinstance(tables, JournalTables) else tables
 
     def __getattr__(self, quantity: str) -> EventTable:
-        if "_tables" not in self.__dict__:  # being copied or unpickled
+        if _is_special(quantity) or "_tables" not in self.__dict__:
             raise AttributeError(quantity)
-        tables = self._tables
+        with suppress(KeyError):
+            return self._tables[f"{self._name}/{quantity}"]
+        tables = self._own()
         if quantity not in tables:
             raise AttributeError(
                 f"{self._name} has no table '{quantity}'. Available: {', '.join(tables)}"
@@ -241,10 +338,10 @@ class TableGroup:
         return tables[quantity]
 
     def __dir__(self) -> Iterable[str]:
-        return [*super().__dir__(), *self._tables]
+        return [*super().__dir__(), *self._own()]
 
     def __repr__(self) -> str:
-        return "\n".join(map(repr, self._tables.values()))
+        return "\n".join(map(repr, self._own().values()))
 
 
 class RunData:
@@ -256,8 +353,8 @@ class RunData:
         why: The evidence for `state`.
         summary: Contents of summary.json; empty if the run is in progress or was killed.
         config: The resolved config; empty if it cannot be read.
-        tables: Events by name. `run.tables["learner/loss"]` is also `run.learner.loss`. Those
-            of a long run are read on first access.
+        tables: Events by name. `run.tables["learner/loss"]` is also `run.learner.loss`. Each one
+            of a long run is read on first access.
         tally: The statistics that `billow watch` shows, including the forgetting matrix. They are
             read from the journal on first access.
         broken: Number of unreadable journal lines.
@@ -266,73 +363,44 @@ class RunData:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._sizes = {file: file.stat().st_size for file in require_journal_files(folder)}
-        if sum(self._sizes.values()) <= EAGER_BYTES:
-            _ = self._journal
+        self._tables = JournalTables(folder)
+        if self._tables.size_bytes <= EAGER_BYTES:
+            self._tables.read_all()
         found = run_status(folder, time.time())
         self.state, self.why = found.state, found.why
         self.summary = read_summary(folder) or {}
         self.config = _config(folder)
 
     @property
-    def tables(self) -> dict[str, EventTable]:
-        return self._journal[0]
+    def tables(self) -> Mapping[str, EventTable]:
+        return self._tables.read_all() if self._tables.is_read else self._tables
 
     @property
     def broken(self) -> int:
-        return self._journal[1]
+        self._tables.read_all()
+        return self._tables.broken
 
     @property
     def torn(self) -> int:
-        return self._journal[2]
+        self._tables.read_all()
+        return self._tables.torn
 
     @cached_property
     def tally(self) -> RunStats:
         return read_overview(self.folder).overview.tally
 
-    @cached_property
-    def _journal(self) -> tuple[dict[str, EventTable], int, int]:
-        """The tables and the counts of broken and torn lines, as of the snapshot."""
-        try:
-            with collection_paused():
-                return self._read()
-        except FileNotFoundError as e:
-            raise DataError(f"{e.filename} has been moved or deleted. Load the run again.") from e
-
-    @cached_property
-    def _areas(self) -> dict[str, dict[str, EventTable]]:
-        areas: dict[str, dict[str, EventTable]] = defaultdict(dict)
-        for name, table in self.tables.items():
-            area, _, quantity = name.partition("/")
-            areas[identifier(area)][identifier(quantity)] = table
-        return areas
-
-    def _read(self) -> tuple[dict[str, EventTable], int, int]:
-        texts: dict[str, str] = {}
-        columns: dict[str, TableBuilder] = {}
-        began_t: list[float] = []  # of each file
-        broken = torn = 0
-        for file, size in self._sizes.items():
-            batches = EventBatches(file, size=size)
-            for i, batch in enumerate(batches):
-                began_t += [batch[0]["t"]] if batch and not i else []
-                for name, events in _by_name(batch).items():
-                    columns.setdefault(name, TableBuilder(name, texts)).add(events)
-            broken += batches.broken
-            torn += batches.torn
-        began = min(began_t, default=0.0)
-        return {name: columns[name].table(began) for name in sorted(columns)}, broken, torn
-
     def __getattr__(self, area: str) -> TableGroup:
-        # Copying and notebooks probe for special methods, which must not read the journal.
-        special = area.startswith("_") and area.endswith("_")
-        areas = {} if special or "_sizes" not in self.__dict__ else self._areas
-        if area not in areas:
-            raise AttributeError(f"The run has no '{area}' events. Available: {', '.join(areas)}")
-        return TableGroup(area, areas[area])
+        if _is_special(area) or "_tables" not in self.__dict__:
+            raise AttributeError(area)
+        if not self._tables.has_area(area):
+            others = (
+                f" Available: {', '.join(self._tables.areas())}" if self._tables.is_read else ""
+            )
+            raise AttributeError(f"The run has no '{area}' events.{others}")
+        return TableGroup(area, self._tables)
 
     def __dir__(self) -> Iterable[str]:
-        return [*super().__dir__(), *self._areas]
+        return [*super().__dir__(), *self._tables.areas()]
 
     def __fspath__(self) -> str:
         """Let a run stand for its folder."""
@@ -350,8 +418,8 @@ class RunData:
             errors = numbers(scores["baselines"])
             lines.append(f"  {verdict(scores['metric'], float(scores['value']), errors, None)}")
             lines += [f"  {sentence}" for sentence in weak_phases(scores)]
-        if "_journal" in vars(self):
-            lines.append(f"  tables: {', '.join(self._areas)}")
+        if self._tables.is_read:
+            lines.append(f"  tables: {', '.join(self._tables.areas())}")
             if self.broken:
                 lines.append(f"  {self.broken} broken line(s) of its journal were skipped")
         return "\n".join(sanitise(line, 1000) for line in lines)

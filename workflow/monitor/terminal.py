@@ -25,6 +25,7 @@ COLOURS = {
     "ended": "green",
     "stopped": "yellow",
     "failed": "red",
+    "diverged": "red",
     "lost": "red",
 }
 DETAILS = ("data", "forgetting", "weights", "summary")  # rows that a brief view omits
@@ -58,7 +59,7 @@ class LiveView:
         """Return the run's progress as one plain line."""
         tally, state = self.tally, self.state(time.time())
         parts = [
-            state.state,
+            state.word,
             f"stream {tally.stream_state}",
             f"{tally.noun}s {tally.seen}" + (f" ({tally.lost} lost)" if tally.lost else ""),
             f"samples {tally.samples}",
@@ -87,8 +88,7 @@ class LiveView:
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")
         state = self.state(time.time())
-        at_a_limit = state.kind in ("limits.max_steps", "validation.patience")
-        colour = COLOURS["ended" if at_a_limit else state.state]
+        colour = COLOURS[state.word]
         curves = {"loss": self.tally.loss, "validation loss": self.tally.held_out}
         for label, text in self.rows():
             if brief and label in DETAILS:
@@ -105,12 +105,12 @@ class LiveView:
         ]
         return Group(table, *notes)
 
-    def rows(self) -> Iterator[tuple[str, str]]:
-        """Yield the view as (label, text) pairs."""
-        tally, state = self.tally, self.state(time.time())
+    def rows(self, state: RunStatus | None = None) -> Iterator[tuple[str, str]]:
+        """Yield the view as (label, text) pairs, by default with the run's own status."""
+        tally, state = self.tally, state or self.state(time.time())
         yield (
             "state",
-            f"{state.state}: {one_line(state.why)}" + _format_duration(tally.first_t, tally.last_t),
+            f"{state.word}: {one_line(state.why)}" + _format_duration(tally.first_t, tally.last_t),
         )
         summary = read_summary(self._folder) if state.over else None
         if state.state == "running" and (remaining := tally.remaining.words()):

@@ -126,7 +126,9 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
     )
 
 
-def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
+def momentum_thumbnails(
+    truth: Array, model: Array, *, window: str, way: str, shapes: bool = False
+) -> list[Any]:
     """Return true and modelled (u_x, u_y) histograms in percent per bin, on shared scales.
 
     Args:
@@ -134,7 +136,12 @@ def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) ->
         model: The model's momenta, in the same layout.
         window: Caption of the first image: the held-out window.
         way: Caption of the second: how the model produced its particles.
+        shapes: Remove the mean and the spread of each true cloud (..., particles, k) from both.
     """
+    unit = "standard deviations" if shapes else "m c"
+    if shapes:
+        mean, spread = truth.mean(axis=-2, keepdims=True), truth.std(axis=-2, keepdims=True)
+        truth, model = ((cloud - mean) / np.where(spread, spread, 1) for cloud in (truth, model))
     points = [np.reshape(cloud[..., :2], (-1, 2)).astype(np.float64) for cloud in (truth, model)]
     ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
     margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)
@@ -145,7 +152,7 @@ def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) ->
             cloud[:, 1], cloud[:, 0], bins=MOMENTUM_BINS, range=[(bottom, top), (left, right)]
         )
         shares.append(100.0 * counts / max(1, len(cloud)))
-    x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
+    x, y = (f"u_x [{unit}]", left, right), (f"u_y [{unit}]", bottom, top)
     high = float(np.max(shares)) or 1.0
     return [
         encode_with_gaps(name, what, "% of particles", share, x=x, y=y, high=high)

@@ -35,6 +35,7 @@ JsonObject = dict[str, Any]  # as it is sent to the browser
 UNITS_OF_X = {
     "time": "unix time [s]", "step": "training step", "iteration": "iteration",
     "age": "age [iterations]", "cell": "cell", "horizon": "horizon [model steps]",
+    "elapsed": "elapsed time [s]", "samples": "samples drawn",
 }  # fmt: skip
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import csv
 import io
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,20 +17,37 @@ from pathlib import Path
 from workflow.monitor.csv_files import format_cell
 from workflow.page.charts import JsonObject, spans_decades
 from workflow.page.reader import PageReader, Query
+from workflow.page.run_folders import runs_in
 from workflow.page.run_table import RunTable
+from workflow.state.liveness import WithJob, without_job
 
 OVERLAID = ("learning/", "rollout/", "callbacks/number ")  # charts that are compared
 SELECTED = 5  # runs that are overlaid at first
+SEARCH_S = 5.0  # between two looks for the new runs of a sweep
 TABLE_TIMEOUT_S = 0.5  # after this long, the remaining rows are left to the next request
 
 
 class RunComparison:
-    """Serves the pages of `folder` and `others`, their table and their overlaid curves."""
+    """Serves the pages of `folder` and `others`, their table and their overlaid curves.
 
-    def __init__(self, folder: Path, others: Sequence[Path], *, keeps_up: bool = False) -> None:
+    Runs that appear later in one of the folders `sweeps` are appended.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        others: Sequence[Path],
+        *,
+        keeps_up: bool = False,
+        sweeps: Sequence[Path] = (),
+        with_job: WithJob = without_job,
+    ) -> None:
         self._folders = [folder, *others]
-        self._readers = {0: PageReader(folder, keeps_up=keeps_up)}
-        self._table = RunTable(self._folders)
+        self._sweeps = sweeps
+        self._search_at = 0.0
+        self._with_job = with_job
+        self._readers = {0: PageReader(folder, keeps_up=keeps_up, with_job=with_job)}
+        self._table = RunTable(self._folders, with_job)
         self._readers_lock, self._table_lock = threading.Lock(), threading.Lock()
 
     @property
@@ -55,11 +73,12 @@ class RunComparison:
 
     def runs(self, query: Query) -> JsonObject:
         """Return the table, empty for a single run, and a version of each overlaid chart."""
-        if len(self._folders) == 1:
-            return {"keys": [], "rows": []}
         with self._table_lock:
+            self._add_new_runs()
+            if len(self._folders) == 1:
+                return {"keys": [], "rows": [], **({"sweep": True} if self._sweeps else {})}
             table = self._table.read(within_s=TABLE_TIMEOUT_S)
-        selected = self._selected(query)
+            selected, preferred = self._selected(query), self._table.preferred()
         reading = any(row["state"] == "reading" for row in table["rows"])
         charts = {"learning/total": 0}
         for run in selected:
@@ -71,10 +90,20 @@ class RunComparison:
         return {
             **table,
             "selected": selected,
-            "preferred": self._table.preferred(),
+            "preferred": preferred,
+            "automatic": SELECTED,
             "charts": charts,
             "reading": reading,
         }
+
+    def _add_new_runs(self) -> None:
+        if self._sweeps and time.monotonic() >= self._search_at:
+            self._search_at = time.monotonic() + SEARCH_S
+            known = {folder.resolve() for folder in self._folders}
+            found = {run.resolve(): run for sweep in self._sweeps for run in runs_in(sweep)}
+            new = [run for place, run in found.items() if place not in known]
+            self._folders += new
+            self._table.add(new)
 
     def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
@@ -162,7 +191,7 @@ class RunComparison:
     def _reader(self, run: int) -> PageReader:
         with self._readers_lock:
             if run not in self._readers:
-                self._readers[run] = PageReader(self._folders[run])
+                self._readers[run] = PageReader(self._folders[run], with_job=self._with_job)
                 self._readers[run].start()
             return self._readers[run]
 

@@ -136,6 +136,16 @@ ABOUT = (
         nothing="No validation results yet.",
     ),
     ChartInfo(
+        name="learners/gpu_use", title="GPU use", unit="% of the time",
+        meaning="The share of about the last second in which each learner's GPU ran a kernel.",
+        nothing="This needs a GPU, and the package nvidia-ml-py or amdsmi.",
+    ),
+    ChartInfo(
+        name="learners/gpu_memory", title="GPU memory", unit="MB",
+        meaning="What PyTorch has reserved on each learner's GPU.",
+        nothing="No learner has a GPU.",
+    ),
+    ChartInfo(
         name="learners/members", title="Active learners", unit="",
         meaning="Each bar shows when a learner was active. A gap is a restart.",
         nothing="No learner has joined yet.",

@@ -14,13 +14,13 @@ const LANE = 20; // pixels of a lane
 const LABEL = 20; // least pixels between the labels of a logarithmic axis
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
-const X_LABELS = { step: "training step", age: "age [iterations]", horizon: "horizon [model steps]" };
+const X_LABELS = { step: "training step", elapsed: "elapsed time [s]", samples: "samples drawn", age: "age [iterations]", horizon: "horizon [model steps]" };
 const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^ensemble\/error |^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
 const only = new URLSearchParams(location.search).get("run"); // one of several runs
-let comparing = only === null ? null : false; // null until the server has replied
+let comparing = only === null ? null : false; // null until the server has replied, or while a sweep has one run
 let inapplicable = []; // sections
 let reopen = ""; // the command that serves this page again
 let life = 0;
@@ -97,7 +97,8 @@ async function turn() {
   let wait = 1000;
   try {
     let news = comparing === false ? null : await ask("runs");
-    comparing = Boolean(news?.rows.length);
+    comparing = news?.sweep ? null : Boolean(news?.rows.length);
+    if (comparing && life) return location.reload(); // a sweep has got its second run
     if (comparing) {
       showRuns(news);
       for (const chart of drawn.values()) {
@@ -290,7 +291,7 @@ async function update(name, changed) {
   chart.width = width;
   if (chart.asked && !chart.figure.hidden && chart.figure.closest("details:not([open])")) return;
   const range = ranges[chart.x];
-  const wanted = { name, width, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
+  const wanted = { name, width, x: byId("axis").value, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
   if (range) Object.assign(wanted, { from: range[0], to: range[1] });
   const asked = JSON.stringify([wanted, slots, byId("scale").value, byId("magnify").checked, colour("--ink")]);
   if (chart.changed === changed && chart.asked === asked) {
@@ -339,7 +340,7 @@ function draw(chart, payload, width) {
     return;
   }
   const data = uPlot.join(payload.curves.map(({ x, y }) => [x, log ? y.map((v) => (v > 0 ? v : undefined)) : y]));
-  const shape = JSON.stringify([payload.curves.map((curve) => [curve.name, payload.bars ? curve.x.length : curve.x.length === 1]), log, width, slots, colour("--ink")]);
+  const shape = JSON.stringify([payload.curves.map((curve) => [curve.name, payload.bars ? curve.x.length : curve.x.length === 1]), log, payload.x, width, slots, colour("--ink")]);
   if (chart.uplot && chart.shape === shape) {
     chart.uplot.setData(data);
   } else {
@@ -369,8 +370,8 @@ function inWords(payload) {
   }
   const curves = payload.lanes ? payload.lanes : payload.curves.filter((curve) => curve.y.length).map((curve) =>
     `${labelOf(curve)} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
-  const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at step ${step}`).join("")
-    + (payload.changes?.length ? `; ${payload.changes.at(-1)[1]} from step ${payload.changes.at(-1)[0]}` : "");
+  const marks = (payload.interruptions ?? []).map(([step, words]) => `; ${words} at ${payload.x} ${step}`).join("")
+    + (payload.changes?.length ? `; ${payload.changes.at(-1)[1]} from ${payload.x} ${payload.changes.at(-1)[0]}` : "");
   return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}${marks}`;
 }
 
@@ -518,6 +519,11 @@ function zoom(x, range) {
   turn();
 }
 
+function showWholeRun() {
+  for (const x in ranges) ranges[x] = null;
+  turn();
+}
+
 function move(chart, event) {
   if (!chart.uplot || event.ctrlKey || event.metaKey || event.altKey) return;
   const shown = chart.uplot.scales.x;
@@ -535,7 +541,8 @@ function move(chart, event) {
 byId("scale").addEventListener("change", turn);
 byId("magnify").addEventListener("change", turn);
 byId("mean").addEventListener("change", turn);
-byId("whole").addEventListener("click", () => { for (const x in ranges) ranges[x] = null; turn(); });
+byId("axis").addEventListener("change", showWholeRun);
+byId("whole").addEventListener("click", showWholeRun);
 document.addEventListener("visibilitychange", () => { if (!document.hidden) turn(); });
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", turn);
 byId("filter").addEventListener("input", () => showRuns(shownRuns));

@@ -151,6 +151,6 @@ function asPicture(chart) {
 
 function asTable(chart) {
   const range = ranges[chart.x];
-  const asked = { name: chart.name, ...whose(), ...(range ? { from: range[0], to: range[1] } : {}) };
+  const asked = { name: chart.name, x: byId("axis").value, ...whose(), ...(range ? { from: range[0], to: range[1] } : {}) };
   save(`${chart.name.replace("/", "-")}.csv`, `csv?${new URLSearchParams(asked)}`);
 }

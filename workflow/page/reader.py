@@ -7,16 +7,19 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
+from workflow.errors import ConfigError
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader, read_overview
 from workflow.monitor.snapshots import SectionFormat
 from workflow.monitor.step_loss import TrainingScale
 from workflow.monitor.terminal import LiveView
-from workflow.page import callbacks, charts, plasma
+from workflow.page import axes, callbacks, charts, plasma
 from workflow.page.charts import WIDEST, JsonObject
+from workflow.page.config_keys import read_keys
 from workflow.page.state import PageState
 from workflow.state import liveness
 from workflow.state.journal_reader import sample_events
@@ -33,6 +36,7 @@ CHARTS_FORMAT = SectionFormat(
     (
         BoundedCurve,
         LiveView,
+        axes.StepProgress,
         callbacks.FigureChart,
         charts.Chart,
         charts.ChartInfo,
@@ -65,15 +69,24 @@ class PageReader:
     Args:
         folder: The run folder.
         keeps_up: Also read a long journal without requests, to keep its snapshots current.
+        with_job: Completes the run's status.
 
     Attributes:
         asked_at: The monotonic time of the latest request.
     """
 
-    def __init__(self, folder: Path, *, keeps_up: bool = False) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        keeps_up: bool = False,
+        with_job: liveness.WithJob = liveness.without_job,
+    ) -> None:
         self.asked_at: float | None = None
         self._folder = folder
         self._keeps_up = keeps_up
+        self._with_job = with_job
+        self._known_batch_size = 0
         self._reader = OverviewReader(folder, charts=CHARTS_FORMAT)
         self._lock = threading.Lock()  # of the reader and its state
         self._preview: PageState | None = None  # shown while catching up
@@ -116,7 +129,7 @@ class PageReader:
                 return self._preview_news(page)
             progress = f"reading the journal: {page.events} events so far"
             return {
-                **page.news(since, time.time()),
+                **page.news(since, time.time(), self._with_job),
                 "reading": self._catching_up,
                 "life": self._generation,
                 "progress": progress if self._catching_up else "",
@@ -138,7 +151,7 @@ class PageReader:
                 f"Invalid query: use 1 <= width <= {WIDEST}, mean >= 1 and from <= to."
             )
         with self._shown() as page:
-            return page.charts[query["name"]].drawn(low, high, width=width, mean=mean)
+            return self._drawn(page, query, (low, high), width=width, mean=mean)
 
     def table(self, query: Query) -> str:
         """Return a chart's points as CSV, never a preview's. Raise KeyError for an unknown name."""
@@ -146,7 +159,29 @@ class PageReader:
         high = _number(query, "to", math.inf)
         self._note_request()
         with self._lock:
-            return _page_of(self._reader).charts[query["name"]].table(low, high)
+            page = _page_of(self._reader)
+            chart = page.charts[query["name"]]
+            if not _has_other_axis(chart, query):
+                return chart.table(low, high)
+            drawn = self._drawn(page, query, (low, high), width=charts.ALL, mean=1)
+            return charts.to_csv(replace(chart.about, x=drawn["x"]), drawn)
+
+    def _drawn(
+        self, page: PageState, query: Query, ends: tuple[float, float], *, width: int, mean: int
+    ) -> JsonObject:
+        chart = page.charts[query["name"]]
+        if not _has_other_axis(chart, query):
+            return chart.drawn(*ends, width=width, mean=mean)
+        axis = page.progress.axis(query["x"], self._batch_size())
+        return axis.converted(chart.drawn(*map(axis.step_at, ends), width=width, mean=mean))
+
+    def _batch_size(self) -> int:
+        """Return that of the run, which a resume cannot change, or 0 while it is unknown."""
+        if not self._known_batch_size:
+            with suppress(ConfigError, KeyError, ValueError):
+                keys = read_keys(self._folder / "config.yaml")
+                self._known_batch_size = int(keys["replay.batch_size"])
+        return self._known_batch_size
 
     def _note_request(self) -> None:
         self.asked_at = time.monotonic()
@@ -167,7 +202,7 @@ class PageReader:
     def _preview_news(self, preview: PageState) -> JsonObject:
         """Return the news of sampled events, omitting totals that need the full journal."""
         percent = min(99, 100 * self._reader.read_bytes() // max(1, self._journal_bytes()))
-        news = preview.news(0, time.time())
+        news = preview.news(0, time.time(), self._with_job)
         versions = {name: n for name, n in news["charts"].items() if name.startswith(PREVIEWED)}
         return {
             **news,
@@ -236,6 +271,10 @@ class PageReader:
             for event in sample_events(self._folder):
                 preview.take(event)
             self._preview = preview
+
+
+def _has_other_axis(chart: charts.Chart, query: Query) -> bool:
+    return chart.about.x == axes.STEP != query.get("x", axes.STEP)
 
 
 def _page_of(reader: OverviewReader) -> PageState:

@@ -37,7 +37,7 @@ def find_runs(paths: Sequence[Path]) -> list[Path]:
     for path in paths:
         if not os.path.exists(path):
             raise ConfigError(f"{path} is not a run folder: it does not exist.")
-        runs = [path] if _was_run(path) else sorted(filter(_was_run, _children(path)), key=_order)
+        runs = runs_in(path)
         for run in runs:
             found.setdefault(os.path.realpath(run), run)
         if not runs:
@@ -50,6 +50,11 @@ def find_runs(paths: Sequence[Path]) -> list[Path]:
     for path in without_runs:
         log.warning("Skipping %s, which is not a run folder and contains none.", path)
     return list(found.values())
+
+
+def runs_in(path: Path) -> list[Path]:
+    """Return a run folder itself, or the runs directly inside another folder."""
+    return [path] if _was_run(path) else sorted(filter(_was_run, _children(path)), key=_order)
 
 
 def short_names(folders: Sequence[Path]) -> list[str]:

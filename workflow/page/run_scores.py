@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -10,15 +9,14 @@ from pathlib import Path
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import step_of
-from workflow.state.journal import ROLLBACKS, Event, RollbackFilter, decode, number, run_file
-from workflow.state.journal_reader import events_reversed
+from workflow.state.journal import ROLLBACKS, number, run_file
+from workflow.state.journal_reader import EventSearch, events_reversed
 from workflow.state.liveness import read_summary
 
 HELD_OUT = "learner/heldout_loss"
 BASELINES = "validation/baselines"
 STEPS = ("reduce/update", "dataset/step")
 SEARCH_BYTES = 2**25  # a longer journal has snapshots, which are faster than a search
-BLOCK_BYTES = 2**18
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +44,8 @@ class ScoreReader:
             return RunScores()
         if file.stat().st_size <= SEARCH_BYTES:
             overview = RunOverview()
-            for event in chain(_search(file, HELD_OUT), _search(file, BASELINES)):
+            search = EventSearch(file, file.stat().st_size)
+            for event in chain(*search.batches(HELD_OUT), *search.batches(BASELINES)):
                 overview.take(event)
         else:
             self._overview.read()
@@ -74,18 +73,3 @@ def _steps_taken(file: Path) -> int:
         if (step := step_of(event)) is not None:
             return step if event["event"] in ROLLBACKS else step + 1  # a rollback names the next
     return 0
-
-
-def _search(file: Path, name: str) -> Iterator[Event]:
-    """Yield the events of one name, parsing no other lines."""
-    undone, text, at = RollbackFilter.of(file), name.encode(), 0
-    with file.open("rb") as lines:
-        while block := lines.read(BLOCK_BYTES) + lines.readline():
-            end = 0
-            while (place := block.find(text, end)) >= 0:
-                begin = block.rfind(b"\n", 0, place) + 1
-                end = block.find(b"\n", place) + 1 or len(block)
-                event = decode(block[begin:end])[0]
-                if event and event["event"] == name and not undone.undoes(at + begin, event):
-                    yield event
-            at += len(block)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -14,9 +14,15 @@ from workflow.page.charts import JsonObject
 from workflow.page.config_keys import differing_keys, object_labels, read_keys, read_sizes
 from workflow.page.run_folders import is_run, short_names
 from workflow.page.run_scores import RunScores, ScoreReader
-from workflow.state.divergence import describe_divergence
 from workflow.state.journal import run_file
-from workflow.state.liveness import SUMMARY, LivenessMonitor, read_summary
+from workflow.state.liveness import (
+    SUMMARY,
+    LivenessMonitor,
+    RunStatus,
+    WithJob,
+    read_summary,
+    without_job,
+)
 
 SCORES = {
     "steps": "steps",
@@ -49,22 +55,31 @@ class RunRow:
 class RowReader:
     """Keeps the row of one run current, reading its files only when they change."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, with_job: WithJob = without_job) -> None:
+        self._with_job = with_job
+        self._status: RunStatus | None = None  # by the run's own files
         self.folder, self.row = folder, RunRow()
         self._scores, self._liveness = ScoreReader(folder), LivenessMonitor(folder)
         self.started = (_version(folder / "config.yaml") or (0, 0))[1]  # [ns] or last resumed
         self._final: list[tuple[int, int] | None] | None = None  # the files of a run that is over
 
     def update(self) -> None:
+        self._read_files()
+        if self._status is not None:
+            status = self._with_job(self.folder.resolve(), self._status)
+            self.row = replace(self.row, state=status.word, why=one_line(status.why))
+
+    def _read_files(self) -> None:
         files = (run_file(self.folder), self.folder / SUMMARY, self.folder / "config.yaml")
         versions = [_version(file) for file in files]
         if versions == self._final:
             return
-        self._final = None
+        self._final = self._status = None
+        self.started = (versions[2] or (0, 0))[1]
         try:
             config, problem = read_keys(self.folder / "config.yaml"), ""
         except ConfigError as e:
-            config, problem = {}, one_line(e)
+            config, problem = {}, one_line(e) if any(versions) else ""  # or its job is queued
         if not is_run(self.folder):
             self.row = RunRow(state="unreadable", problem="The journal is missing.", config=config)
             return
@@ -73,15 +88,11 @@ class RowReader:
         except OSError as e:
             self.row = RunRow(state="unreadable", problem=one_line(e), config=config)
             return
-        status = self._liveness.state(time.time())
+        status = self._status = self._liveness.state(time.time())
         summary = read_summary(self.folder) if status.over else None
         if status.over and summary is None and versions[1] is not None:
             problem = f"{SUMMARY} is damaged. {problem}".strip()
-        state = "diverged" if describe_divergence(summary) else status.state
-        why = one_line(status.why)
         self.row = RunRow(
-            state=state,
-            why=why,
             problem=problem,
             scores=scores,
             config=config,
@@ -93,10 +104,17 @@ class RowReader:
 class RunTable:
     """One row per run, with the config keys in which the runs differ."""
 
-    def __init__(self, folders: Sequence[Path]) -> None:
-        self.names = short_names(folders)
-        self._readers = [RowReader(folder) for folder in folders]
+    def __init__(self, folders: Sequence[Path], with_job: WithJob = without_job) -> None:
+        self._with_job = with_job
+        self._readers: list[RowReader] = []
         self._next = 0
+        self.add(folders)
+
+    def add(self, folders: Sequence[Path]) -> None:
+        """Append rows."""
+        readers = [*self._readers, *(RowReader(folder, self._with_job) for folder in folders)]
+        self.names = short_names([reader.folder for reader in readers])
+        self._readers = readers
 
     def preferred(self) -> list[int]:
         """Return the runs, newest first, with those that have taken no step at the end."""

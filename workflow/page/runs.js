@@ -10,16 +10,15 @@ let slots = null; // the selected runs; a run keeps its index, and so its colour
 const ticked = new Map(); // run -> whether the user wants its curves
 const chosenColumns = new Map(); // config key -> whether the user wants its column
 let order = { column: null, sign: 1 };
-let automatic = null; // the number of runs that are drawn without a tick
 let shownRuns = null;
 
 function selection() {
   return slots ? { runs: slots.filter((run) => run !== null).join() || "none" } : {};
 }
 
-// Draw the first `preferred` runs, as many as the server began with, and those that were ticked.
+// Draw the first `preferred` runs, as many as the server says, and those that were ticked.
 function select(preferred) {
-  const wanted = preferred.filter((run, place) => ticked.get(run) ?? place < automatic);
+  const wanted = preferred.filter((run, place) => ticked.get(run) ?? place < shownRuns.automatic);
   const before = slots.join();
   slots = slots.map((run) => wanted.includes(run) ? run : null);
   for (const run of wanted.filter((one) => !slots.includes(one))) slots[[...slots, null].indexOf(null)] = run;
@@ -74,13 +73,12 @@ function setText(node, text) {
 function showRuns(table) {
   shownRuns = table;
   slots ??= table.selected;
-  automatic ??= table.selected.length;
   const matching = table.preferred.filter((run) => matches(table.rows[run], table.keys));
   select(matching);
   setText(byId("matches"), `${matching.length} of ${table.rows.length} runs`);
   const heads = [...COLUMNS.map(([title]) => title), ...table.keys];
   const place = document.querySelector("#runs table");
-  if (place.dataset.heads !== JSON.stringify(heads)) {
+  if (place.dataset.heads !== JSON.stringify(heads) || place.tBodies[0].rows.length !== table.rows.length) {
     place.dataset.heads = JSON.stringify(heads);
     place.tHead.rows[0].replaceChildren(...heads.map(heading));
     place.tBodies[0].replaceChildren(...table.rows.map((_, run) => emptyRow(run, heads.length)));

@@ -7,9 +7,11 @@
     /runs        ?runs=0,2             the table of several runs; see workflow/page/comparison.py
     /metrics     for Prometheus; see workflow/monitor/prometheus.py
 
-On 127.0.0.1 it accepts only a local Host header, so that other websites cannot read it through
-DNS rebinding. On any other address it requires a token as the first segment of every request
-path.
+With `x=elapsed` or `x=samples`, charts of training steps and their ranges use that axis.
+
+With a token, a route follows it in the path, after any prefix of a proxy. Without one, the server
+is on 127.0.0.1 and accepts only a local Host header, so that other websites cannot read it through
+DNS rebinding.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from workflow.errors import ConfigError
 from workflow.monitor.prometheus import CONTENT_TYPE, MetricsEndpoint
 from workflow.page.comparison import RunComparison
 from workflow.state.journal import encode
+from workflow.state.liveness import WithJob, without_job
 
 log = logging.getLogger(__name__)
 
@@ -78,12 +81,16 @@ class PageServer(ThreadingHTTPServer):
         token: str = "",
         others: Sequence[Path] = (),
         keeps_up: bool = False,
+        sweeps: Sequence[Path] = (),
+        with_job: WithJob = without_job,
     ) -> None:
         self.files = read_assets()
         super().__init__(listening.getsockname()[:2], RequestHandler, bind_and_activate=False)
         self.socket.close()
         self.socket, self.token = listening, token
-        self.reader = RunComparison(folder, others, keeps_up=keeps_up)
+        self.reader = RunComparison(
+            folder, others, keeps_up=keeps_up, sweeps=sweeps, with_job=with_job
+        )
         self.reader.start()
         self.metrics = MetricsEndpoint(folder)
 
@@ -111,10 +118,14 @@ class RequestHandler(BaseHTTPRequestHandler):
         parts = urlsplit(path)
         try:
             query = {key: values[-1] for key, values in parse_qs(parts.query).items()}
-            if parts.path in self.server.files:
+            if not parts.path:  # the page's relative links need a slash after the token
+                self._send(b"", "text/plain", HTTPStatus.FOUND, Location=f"{self.server.token}/")
+            elif parts.path in self.server.files:
                 self._send(*self.server.files[parts.path])
             elif parts.path == "/news":
-                self._send(encode(self.server.reader.news(query)), "application/json")
+                news = self.server.reader.news(query)
+                news["command"] += " --token" * bool(self.server.token)
+                self._send(encode(news), "application/json")
             elif parts.path == "/runs":
                 self._send(encode(self.server.reader.runs(query)), "application/json")
             elif parts.path == "/chart":
@@ -141,14 +152,18 @@ class RequestHandler(BaseHTTPRequestHandler):
             name = self.headers.get("Host", "").partition(":")[0]  # a tunnel has another port
             known = name in (HERE, "localhost")
             return self.path, "" if known else "Local access only: use the printed address.\n"
-        token, slash, rest = self.path.removeprefix("/").partition("/")
-        if slash and hmac.compare_digest(token.encode(), self.server.token.encode()):
-            return "/" + rest, ""
+        path, mark, query = self.path.partition("?")
+        segments = path.split("/")
+        for i, segment in enumerate(segments):
+            if hmac.compare_digest(segment.encode(), self.server.token.encode()):
+                return "/".join(["", *segments[i + 1 :]]) + mark + query, ""
         return "", "The token is missing or wrong: use the printed address.\n"
 
-    def _send(self, body: bytes, kind: str, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def _send(
+        self, body: bytes, kind: str, status: HTTPStatus = HTTPStatus.OK, **headers: str
+    ) -> None:
         self.send_response(status)
-        for name, value in {**HEADERS, "Content-Type": kind}.items():
+        for name, value in {**HEADERS, **headers, "Content-Type": kind}.items():
             self.send_header(name, value)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -158,8 +173,13 @@ class RequestHandler(BaseHTTPRequestHandler):
         log.debug(format, *args)
 
 
-def listen(host: str = HERE, port: int = 0) -> tuple[socket.socket, str, str]:
-    """Return a listening socket, its access token ("" on 127.0.0.1) and the page's URL."""
+def listen(
+    host: str = HERE, port: int = 0, *, protected: bool = False
+) -> tuple[socket.socket, str, str]:
+    """Return a listening socket, its access token and the page's URL.
+
+    On 127.0.0.1 the token is "", unless the page is to be `protected` from other users.
+    """
     try:
         listening = socket.create_server((host, port), backlog=16)
     except (OSError, OverflowError) as e:
@@ -168,7 +188,7 @@ def listen(host: str = HERE, port: int = 0) -> tuple[socket.socket, str, str]:
             "--port to select a free port."
         ) from e
     address, port = listening.getsockname()[:2]
-    if address == HERE:
+    if address == HERE and not protected:
         return listening, "", f"http://{HERE}:{port}/"
     token = secrets.token_urlsafe(16)
     shown = socket.gethostname() if address == "0.0.0.0" else address

@@ -18,6 +18,7 @@ from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, intended_outcome, outcome_counts
 from workflow.page import callbacks, fields, members, plasma
+from workflow.page.axes import StepProgress
 from workflow.page.charts import (
     Chart,
     EventChart,
@@ -34,11 +35,11 @@ from workflow.page.charts import (
 from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import RESUME, Event, as_int, number
-from workflow.state.liveness import read_summary
+from workflow.state.liveness import WithJob, read_summary, without_job
 from workflow.utils.commands import billow_command
 from workflow.utils.credentials import hide_in_yaml
 
-CHARTS = 44  # no chart for a further loss term is added beyond this many
+CHARTS = 46  # no chart for a further loss term is added beyond this many
 CONFIG_BYTES = 2**16  # shown
 INCIDENTS = 50  # recent ones to list
 MEMBERS = 50  # unfinished ensemble members to list
@@ -63,6 +64,7 @@ class PageState:
     Attributes:
         overview: The counters that the page shares with the terminal. It receives every event.
         charts: By name, which has the form "panel/chart".
+        progress: Gives the charts of training steps their other axes.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -72,6 +74,7 @@ class PageState:
         self.charts: dict[str, Chart] = {}
         for about in ABOUT:
             self.charts[about.name] = SPECIAL.get(about.name, Chart)(about)
+        self.progress = StepProgress()
         self.overview = RunOverview()
         self._view = LiveView(self.folder)
         self._view.tally = self.overview.tally
@@ -137,12 +140,12 @@ class PageState:
             return "restarts"
         return event_lane(name)
 
-    def news(self, since: int, now: float) -> JsonObject:
+    def news(self, since: int, now: float, with_job: WithJob = without_job) -> JsonObject:
         """Return the run's status at Unix time `now` and the notes after event `since`."""
-        state = self._view.state(now)
+        state = with_job(self.folder, self._view.state(now))
         tally = self.overview.tally
         words: dict[str, list[list[str]]] = {}
-        for label, text in self._view.rows():
+        for label, text in self._view.rows(state):
             panel, meaning = MEANINGS.get(label, ("run", ""))
             words.setdefault(panel, []).append([label, text, meaning])
         summary = read_summary(self.folder) if state.over else None
@@ -153,7 +156,7 @@ class PageState:
             "folder": str(self.folder),
             "command": billow_command("watch", str(self.folder), "--page"),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
-            "state": state.state,
+            "state": state.state if state.word == "diverged" else state.word,
             "diverged": bool(describe_divergence(summary)),
             "why": one_line(state.why),
             "over": state.over,
@@ -271,6 +274,7 @@ class PageState:
         self.name = sanitise(event.get("name") or self.name, 100)
         self._lanes.all_go(self._lanes.now)  # at the last activity before the resume
         self._slopes.clear()
+        self.progress.start(t)
         for chart in self.charts.values():
             chart.interrupt(t)
 
@@ -447,6 +451,11 @@ class PageState:
         for kind, size in numbers(event.get("terms")).items():
             self._add("run/memory", kind, t, size / 1e6)
 
+    def _gpu(self, event: Event, t: float) -> None:
+        learner, size = sanitise(event.get("learner") or "?", 40), number(event.get("memory_bytes"))
+        self._add("learners/gpu_use", learner, t, number(event.get("use_percent")))
+        self._add("learners/gpu_memory", learner, t, size and size / 1e6)
+
     def _windows(self, event: Event, t: float) -> None:
         step, terms = step_of(event), numbers(event.get("terms"))
         chart = self.charts["forgetting/windows"]
@@ -481,6 +490,8 @@ class PageState:
         step = step_of(event)
         if step is None:
             return
+        used = event.get("used")
+        self.progress.add(step, t, len(used) if isinstance(used, list) else 1)
         self._add("learners/rate", "training steps", t, self._slope("steps", t, step))
         for curve, field in (("received", "heard"), ("missing", "missing")):
             names = event.get(field)
@@ -544,6 +555,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "sample/insert": PageState._sample_inserted,
     "learner/loss": PageState._loss,
     "learner/heldout_loss": PageState._held_out_loss,
+    "learner/gpu": PageState._gpu,
     "learner/lr": PageState._learning_rate,
     "learner/field": PageState._field,
     "validation/baselines": PageState._baselines,

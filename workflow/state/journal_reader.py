@@ -11,7 +11,9 @@ import itertools
 import logging
 import math
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -265,6 +267,48 @@ class EventBatches:
                 whole = [event for event in events if event is not None]
                 self.broken += len(events) - len(whole)
                 yield whole
+
+
+class EventSearch:
+    """Finds events by name in the first `size` bytes of a file, parsing no other lines."""
+
+    def __init__(self, file: Path, size: int) -> None:
+        self._file, self._size = file, size
+
+    @cached_property
+    def _undone(self) -> RollbackFilter:
+        return RollbackFilter.of(self._file, end=self._size)
+
+    def batches(self, name: str) -> Iterator[list[Event]]:
+        """Yield those that were not rolled back. A name that ends with "/" is a prefix."""
+        is_prefix = name.endswith("/")
+        text = name.encode() + b'"' * (not is_prefix)
+        for at, block in self._blocks():
+            if text not in block:
+                continue
+            events = self._events_with(text, at, block)
+            if is_prefix:
+                yield [event for event in events if event and event["event"].startswith(name)]
+            else:
+                yield [event for event in events if event and event["event"] == name]
+
+    def _blocks(self) -> Iterator[tuple[int, bytes]]:
+        """Yield whole lines in blocks, each with its offset."""
+        at = 0
+        with self._file.open("rb") as file:
+            while block := (file.read(BATCH_BYTES) + file.readline())[: self._size - at]:
+                yield at, block[: block.rfind(b"\n") + 1]
+                at += len(block)
+
+    def _events_with(self, text: bytes, at: int, block: bytes) -> Sequence[Event | None]:
+        # One match runs from the text to the end of its line.
+        matches = re.finditer(re.escape(text) + b".*\n", block)
+        spans = [(block.rfind(b"\n", 0, a) + 1, end) for a, end in map(re.Match.span, matches)]
+        events = _decoded([block[begin:end] for begin, end in spans])
+        if not self._undone:
+            return events
+        known = zip(spans, events, strict=True)
+        return [event for (begin, _), event in known if not self._undone.undoes(at + begin, event)]
 
 
 def require_journal_files(folder: Path) -> list[Path]:

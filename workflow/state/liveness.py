@@ -12,11 +12,12 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from workflow.state.divergence import describe_divergence
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.state.journal_reader import lines_reversed
 from workflow.utils.processes import is_alive, machine_id, process_identity
@@ -27,6 +28,7 @@ Ending = Literal["ended", "stopped", "failed"]
 
 SUMMARY = "summary.json"
 ENDINGS: tuple[Ending, ...] = ("ended", "stopped", "failed")
+LIMITS = ("limits.max_steps", "validation.patience")
 END = "run/end"
 SIGNS = (HEARTBEAT, "run/start", END)
 NAMES = [name.encode() for name in SIGNS]
@@ -40,10 +42,33 @@ EVERY_S = 1.0
 class RunStatus:
     """The state of a run and the evidence for it."""
 
-    state: Literal["running", "waiting", "ended", "stopped", "failed", "lost"]
+    state: Literal["queued", "requeued", "running", "waiting", "ended", "stopped", "failed", "lost"]
     why: str
     over: bool = True  # the state is final; an unresponsive run with a live process may recover
     kind: str = field(default="", compare=False)  # see `ending_kind`
+    shown: str = field(default="", compare=False)  # see `ending_word`
+
+    @property
+    def word(self) -> str:
+        """What the page and the terminal call the state."""
+        return self.shown or self.state
+
+
+WithJob = Callable[[Path, RunStatus], RunStatus]  # adds what a scheduler knows of a run folder
+
+
+def without_job(folder: Path, status: RunStatus) -> RunStatus:
+    """The `WithJob` that asks no scheduler."""
+    return status
+
+
+def ending_word(summary: Mapping[str, Any]) -> str:
+    """Return what people are told of a finished run. One that stopped at a limit has ended."""
+    status = str(summary.get("status"))
+    at_a_limit = not summary["signal"] if "signal" in summary else ending_kind(summary) in LIMITS
+    if describe_divergence(summary):
+        return "diverged"
+    return "ended" if status == "stopped" and at_a_limit else status
 
 
 def ending_kind(summary: Mapping[str, Any]) -> str:
@@ -120,7 +145,8 @@ class LivenessMonitor:
             status = summary.get("status")
             if status in ENDINGS:
                 why = str(summary.get("reason") or "no more data")
-                return RunStatus(state=status, why=why, kind=ending_kind(summary))
+                kind, word = ending_kind(summary), ending_word(summary)
+                return RunStatus(state=status, why=why, kind=kind, shown=word)
             return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
             if now - _modified_at(self._folder) <= self._silence_s:

@@ -1,7 +1,6 @@
 """The page of real runs in a real browser: Debian's chromium, driven by playwright."""
 
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -10,11 +9,10 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from playwright.sync_api import sync_playwright
 
 import billow
 from tests.integration.research.test_callbacks import pictures, with_callbacks
-from tests.support.pages import page, write_run
+from tests.support.pages import browser, page, write_run
 from tests.support.runs import run_in
 from tests.support.sources.studies import study
 from tests.support.telemetry import Cluster, delayed
@@ -23,7 +21,6 @@ from workflow.state.journal import Journal, read_journal
 
 pytestmark = pytest.mark.slow
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 MARKUP = "<img src=x onerror=alert(1)>"
 RECORD = "<img src=x onerror=alert(1)> LOSES u"
 PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "reducer", "events")
@@ -31,22 +28,8 @@ PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "
 
 @pytest.fixture(scope="module")
 def chromium():
-    if CHROMIUM is None:
-        message = "Chromium is not installed. Install it with `apt-get install chromium`."
-        if os.environ.get("BILLOW_REQUIRE_BROWSER"):  # set by .ci/run
-            pytest.fail(message)
-        pytest.skip(message)
-    with sync_playwright() as driver:
-        browser = driver.chromium.launch(
-            executable_path=CHROMIUM,
-            args=[
-                "--disable-background-networking",
-                "--disable-component-update",
-                "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
-            ],
-        )
-        yield browser
-        browser.close()
+    with browser() as launched:
+        yield launched
 
 
 @pytest.fixture
@@ -442,3 +425,17 @@ def test_the_figures_and_numbers_of_callbacks_are_shown(tab, tmp_path):
         tab.locator("#callbacks").get_by_text("n: 7 (constant)").wait_for()
         assert "../<b>" in tab.inner_text("#callbacks")
     assert tab.said == []
+
+
+def test_a_sweep_grows_and_its_curves_change_their_axis(tab, tmp_path):
+    with page(write_run(tmp_path / "a", [3.0, 2.0]), sweeps=[tmp_path]) as url:
+        tab.goto(url)
+        tab.locator("#learning canvas").first.wait_for()
+        for count, name in enumerate("bc", 1):
+            write_run(tmp_path / name, [4.0, count])
+            tab.locator("#runs tbody tr").nth(count).wait_for()
+        tab.select_option("#axis", "elapsed")
+        legend = tab.locator("#learning .u-legend").first
+        legend.get_by_text("elapsed").wait_for()
+        legend.get_by_text("c: validation").wait_for()
+        assert not tab.said

@@ -50,7 +50,7 @@ def test_a_misspelt_folder_is_refused(tmp_path, capsys):
 @pytest.mark.parametrize("search_bytes", [0, 2**25], ids=["snapshots", "search"])
 def test_scores_omit_what_a_resume_undid(tmp_path, monkeypatch, search_bytes):
     monkeypatch.setattr(run_scores, "SEARCH_BYTES", search_bytes)
-    monkeypatch.setattr(run_scores, "BLOCK_BYTES", 100)
+    monkeypatch.setattr("workflow.state.journal_reader.BATCH_BYTES", 50)
     write_run(tmp_path, [math.nan, 0.5, 0.25, 0.75], status=None)
     reader, since = ScoreReader(tmp_path), run_file(tmp_path).stat().st_size
     with Journal(run_file(tmp_path), "run") as journal:

@@ -30,6 +30,7 @@ from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
+from workflow.state.liveness import ending_word
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled
@@ -61,7 +62,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
     ]
     console = Console(soft_wrap=True, force_jupyter=False)  # a line break would spoil a command
     width = max(len(label) for label, _ in rows) + 2
-    styles = {"status": COLOURS[_state(summary)], "warnings": "yellow"}
+    styles = {"status": COLOURS[ending_word(summary)], "warnings": "yellow"}
     for label, text in rows:
         lines = (sanitise(line, 4000) for line in text.split("\n", MOST_LINES))
         indented = f"\n{'':{width}}".join(lines)
@@ -69,17 +70,12 @@ def print_summary(summary: Summary, folder: Path) -> None:
         console.print(Text.assemble((heading, "bold"), (indented, styles.get(label, ""))))
 
 
-def _state(summary: Summary) -> str:
-    at_a_limit = summary["status"] == "stopped" and not summary.get("signal")
-    return "ended" if at_a_limit else str(summary["status"])
-
-
 def _status(summary: Summary) -> str:
-    state, reason = _state(summary), summary["reason"]
+    state, reason = ending_word(summary), summary["reason"]
     if reason == repr(KeyboardInterrupt()):
         return "aborted by a second Ctrl-C, without a complete final checkpoint"
-    if state == "failed":
-        return f"failed: {reason}"
+    if summary["status"] == "failed":
+        return f"{state}: {reason}"
     return f"{state} ({reason or 'the source has no more data'})"
 
 

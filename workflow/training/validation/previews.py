@@ -120,19 +120,25 @@ class ParticlePreview(Deferred):
         if "clouds" not in output:  # see `Imagines`
             return Pictures(problem=output["way"])
         name = output["array"]
+        copied = bool(output.get("copied"))  # these moments, and so the vortex score, are no result
         events = []
         try:
-            events += self._vortex_maps(method, name)
+            events += self._vortex_maps(None if copied else method, name)
             truth = np.stack([sample[name] for sample in self.samples])
             clouds = self.normalisation.denormalise(name, output["clouds"])
-            events += momentum_thumbnails(truth, clouds, window=self.window, way=output["way"])
+            events += momentum_thumbnails(
+                truth, clouds, window=self.window, way=output["way"], shapes=copied
+            )
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
             return Pictures(events, problem=str(e))
         return Pictures(events)
 
-    def _vortex_maps(self, method: Callable[[Any], Any], name: str) -> list[Any]:
+    def _vortex_maps(self, method: Callable[[Any], Any] | None, name: str) -> list[Any]:
         if not self.mapped:
             return []
+        truth = [vortex_score(np.asarray(sample.arrays[name])) for sample in self.mapped]
+        if method is None:
+            return vortex_map(self.mapped, truth, truth).thumbnails("")[:1]
         model = []
         for first in range(0, len(self.mapped), EVALUATION_SAMPLES):
             part = [sample.arrays for sample in self.mapped[first : first + EVALUATION_SAMPLES]]
@@ -140,7 +146,6 @@ class ParticlePreview(Deferred):
             model += [
                 vortex_score(c) for c in self.normalisation.denormalise(name, output["clouds"])
             ]
-        truth = [vortex_score(np.asarray(sample.arrays[name])) for sample in self.mapped]
         return vortex_map(self.mapped, truth, model).thumbnails(output["way"])
 
 

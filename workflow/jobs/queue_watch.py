@@ -1,0 +1,101 @@
+"""Add what Slurm knows to the status of runs, without letting a page wait for it."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from workflow.errors import ConfigError
+from workflow.jobs.job import MANIFEST, JobStatus, read_manifest
+from workflow.jobs.slurm import SlurmJob
+from workflow.state.journal import run_file
+from workflow.state.liveness import RunStatus
+from workflow.utils.commands import billow_command
+
+EVERY_S = 10.0  # between two queries for one job, as a scheduler serves many users
+PAUSE_S = 0.2  # between any two queries
+IN_QUEUE = ("PENDING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT")
+
+
+@dataclass
+class _Watched:
+    """One submission of a run. Times of files are 0 if they do not exist."""
+
+    job: SlurmJob
+    submitted_at: float  # the time of its manifest
+    status: JobStatus | None = None
+    problem: str = ""  # why Slurm has not answered
+    due_at: float = 0.0  # by the monotonic clock
+    waited_at: float | None = None  # the time of the journal while the job was last queued
+
+
+class QueueWatch:
+    """Queries the jobs whose runs are asked for, one at a time."""
+
+    def __init__(self) -> None:
+        self._watched: dict[Path, _Watched] = {}
+        self._querying = threading.Lock()
+
+    def __call__(self, folder: Path, run: RunStatus) -> RunStatus:
+        """Return the status of a run, given what its own files show."""
+        written_at = _modified_at(run_file(folder))
+        if written_at and run.state in ("running", "waiting"):
+            return run
+        watched = self._submission(folder)
+        if watched is None or (run.word == "ended" and written_at > watched.submitted_at):
+            return run
+        if time.monotonic() >= watched.due_at:
+            watched.due_at = math.inf
+            threading.Thread(target=self._query, args=(watched,), daemon=True).start()
+        return _status(folder, run, watched, written_at)
+
+    def _submission(self, folder: Path) -> _Watched | None:
+        submitted_at = _modified_at(folder / MANIFEST)
+        known = self._watched.get(folder)
+        if known is None or known.submitted_at != submitted_at:
+            try:
+                job = SlurmJob.of(read_manifest(folder), folder)
+            except ConfigError:
+                return None
+            if job is None:
+                return None
+            self._watched[folder] = _Watched(job, submitted_at)
+        return self._watched[folder]
+
+    def _query(self, watched: _Watched) -> None:
+        with self._querying:
+            try:
+                watched.status, watched.problem = watched.job.status(), ""
+            except ConfigError as e:  # Slurm is busy, or the folder was copied from its cluster
+                watched.problem = str(e)
+            if watched.status is None or watched.status.active:
+                watched.due_at = time.monotonic() + EVERY_S
+            time.sleep(PAUSE_S)
+
+
+def _status(folder: Path, run: RunStatus, watched: _Watched, written_at: float) -> RunStatus:
+    job, name = watched.status, f"job {watched.job.id}"
+    if job is None:
+        asking = RunStatus(state="waiting", why=f"asking Slurm for {name}", over=False)
+        return run if watched.problem else asking
+    has_begun = written_at > watched.submitted_at
+    text = f"{name} is {job.state} {job.detail}".rstrip()
+    if job.state in IN_QUEUE:
+        watched.waited_at = written_at
+        return RunStatus(state="requeued" if has_begun else "queued", why=text, over=False)
+    if job.active and (not has_begun or written_at == watched.waited_at):
+        return RunStatus(state="running", why=f"starting; {text}", over=False)
+    if not job.active and not written_at:
+        why = f"{text}, and the run has not begun. See: {billow_command('logs', folder)}"
+        return RunStatus(state="stopped" if job.state == "CANCELLED" else "failed", why=why)
+    return replace(run, why=f"{run.why}; {text}")
+
+
+def _modified_at(file: Path) -> float:
+    try:
+        return file.stat().st_mtime
+    except OSError:
+        return 0.0
