@@ -1,5 +1,7 @@
 """A small regression for robust rules, and an aggregator that lies about its Gram matrix."""
 
+from types import FunctionType
+
 import numpy as np
 
 from learners.peers import direct
@@ -37,15 +39,12 @@ def events(run, name):
 
 def falsify_gram(patch, is_liar, change):
     """Let a rank announce other inner products, and vouch for them. `is_liar` gets its group."""
+    # The liar has its own copy of the function, as simulated ranks run in threads.
+    scope = vars(gram_sum) | {"finite_gram": lambda rows: change(gram_sum.finite_gram(rows))}
+    falsified = FunctionType(gram_sum.sum_grams.__code__, scope)
 
     def sum_grams(gather, *arguments, **options):
-        exchanges = gram_sum.sum_grams(gather, *arguments, **options)
-        honest = gram_sum.finite_gram
-        with patch.context() as first_turn:
-            if is_liar(gather._transport.group):
-                first_turn.setattr(gram_sum, "finite_gram", lambda rows: change(honest(rows)))
-            next(exchanges)
-        yield
-        return (yield from exchanges)
+        function = falsified if is_liar(gather._transport.group) else gram_sum.sum_grams
+        return function(gather, *arguments, **options)
 
     patch.setattr(direct, "sum_grams", sum_grams)
