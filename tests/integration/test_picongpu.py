@@ -415,6 +415,10 @@ def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path):
     with kit.running(recorded, *paths, last=840):
         reader = open_reader("bp5", paths[1], name="radiation", deadline_s=60, idle_s=60)
         read_until(840)
+    (paths[1] / "md.0").write_bytes(b"")  # a writer empties it before the index
+    for _ in range(20):
+        assert reader.poll() is None
+        time.sleep(0.02)
     with closing(reader), kit.running(recorded, *paths, first=820):
         read_until(900)
     assert numbers == [800, 820, 840, 820, 840, 860, 880, 900]

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 Status = bindings.StepStatus
+REWRITE_S = 5.0  # within which a restarted writer has emptied all files of its folder
 PER_STEP = 2**16  # positions reserved for the iterations of one engine step
 GROUP_BASED = (
     "the {} is group-based, so the memory of its writer and its readers can grow with the square "
@@ -131,6 +132,7 @@ class AdiosReader(StepReader):
         self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock, arrange=self._order)
         self._file = Path(path)
         self._file_is_empty = True
+        self._rewriting_until = 0.0  # monotonic time
         self._growth: GrowingFolder | None = None  # of a single file that is followed
         self._opened: OpenEngine | None = None
         self._decompressor = Decompressor()
@@ -219,12 +221,17 @@ class AdiosReader(StepReader):
         except (DataError, StreamTimeout, OSError) as e:
             if waits:
                 raise
+            if time.monotonic() < self._rewriting_until:
+                self._growth = None
+                self._files.forget(file)
+                return False
             raise self._skip(str(e)) from e
         return True
 
     def _start_over(self) -> None:
         """Leave a file that a restarted simulation writes anew, where the engine would hang."""
         self._warnings.warn("rewritten", f"{self._file} was written anew, so it is read again")
+        self._rewriting_until = time.monotonic() + REWRITE_S
         self._growth = None
         self._last_contents = None
         self._close_file()
