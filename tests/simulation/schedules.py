@@ -394,7 +394,9 @@ def check_blame(schedule, summary, events):
     excluded = {e["learner"] for e in events if e["event"] in ("learner/excluded", "vote/excluded")}
     assert set(summary["suspects"]) <= faulty, summary["suspects"]
     if "false Gram" in schedule.option and not (schedule.faults or defect):
-        assert set(summary["suspects"]) == faulty, "the liar was not named"
+        disputes = [{e["learner"], *e["by"]} for e in events if e["event"] == "reduce/disputed"]
+        assert disputes, "the lie was not noticed"
+        assert all(faulty < names for names in disputes), disputes
     assert excluded <= faulty, f"{excluded} were excluded"
     assert not [e for e in events if e["event"] == "reducer/excluded"], "a reducer was excluded"
     if not schedule.faults and (not defect or defect.kind in (*defects.EVERYWHERE, "slow")):

@@ -86,6 +86,7 @@ def test_schedules_of_divided_rules(option):
         (14617, "failed"),  # the learner that should raise the user's error is gone
         (15983, "ended"),  # a learner whose copy of a state fails must not pass its own on
         (16346, "failed"),  # repeated steps before the failed one are no evidence
+        (3000082, "failed"),  # nor are those of an atomic block that was rolled back
         (16656, "ended"),  # a vote waits for a learner that validates
         (16684, "ended"),  # the only sound learner waits for the end of a block to join
         (2000056, "ended"),  # a learner that computes NaN is no witness against another

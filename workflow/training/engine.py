@@ -190,7 +190,7 @@ class StepEngine(StepRecorder):
         if replies.inputs_lost():
             self.feed.redraw_lost(suspected=True)
             self.planner.drop_lost()
-        if self._errors.handle(replies, review.failed_batches, self.steps):
+        if self._errors.handle(replies, review.failed_batches, self.steps + review.undone):
             return
         if not (review.explained or replies.died() or replies.raised()):
             self._failures.append(now)

@@ -138,6 +138,7 @@ class Review:
 
     Attributes:
         steps: Those that count, even if a later one failed.
+        undone: The steps that went well, but were rolled back with a later one.
         explained: Whether the cause of a failure is known, so that the next plan avoids it.
         failed_batches: References to the micro-batches whose gradient raised an error, by rank.
         agreed: Whether the learners ended with equal weights, as far as is known.
@@ -147,6 +148,7 @@ class Review:
     """
 
     steps: Sequence[StepResult] = ()
+    undone: int = 0
     explained: bool = False
     failed_batches: Mapping[int, Any] = field(default_factory=dict)
     agreed: bool = True

@@ -408,6 +408,8 @@ class DataParallelPlanner:
         if replies.failed():
             failed_step = min(assignment.block.steps) + finished
             review.explained = self._learn_from(assignment, replies, failed_step)
+            if assignment.block.atomic:
+                review.undone = max((len(report.steps) for report in reports.values()), default=0)
             review.failed_batches = {
                 rank: assignment.prepared[len(reports[rank].steps)].batches[fault.part]
                 for rank, fault in replies.faults.items()
