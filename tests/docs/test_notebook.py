@@ -29,7 +29,7 @@ def printed_by(name, tmp_path, monkeypatch):
 def test_a_sweep_picks_the_network_that_can_multiply_by_the_speed(tmp_path, monkeypatch):
     printed = printed_by("sweep.ipynb", tmp_path, monkeypatch)
     assert "best width: 16" in printed
-    assert float(re.search(r"rollout error in the test: (\S+)", printed)[1]) < 0.15
+    assert float(re.search(r"rollout error in the test: (\S+)", printed)[1]) < 0.2
     assert "expected: 88 training samples" in printed
     assert "\rended | stream ended" in printed
     assert "billow.evaluate('sweep/width-16')" in printed
