@@ -38,7 +38,7 @@ from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
-ROBUST_RANKS = (8, 64)
+ROBUST_RANKS = (8,)  # all of them run in one process
 STEPS = 20  # fewer than `MEASURE_EVERY`, so that only the group's first is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
