@@ -41,6 +41,7 @@ def test_an_overlap_is_found_exactly_if_two_boxes_share_a_cell(axes):
 def test_an_unwritten_entry_of_a_patch_table_is_noticed(tmp_path, monkeypatch, caplog, has_gap):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(rank_writer, "PARTICLES", 64)
+    monkeypatch.setattr(rank_writer, "MIGRATING", 2)
     blocks = [*rank_writer._blocks("particles", 8, 0)]
     monkeypatch.setattr(rank_writer, "_blocks", lambda *_: blocks[: -1 if has_gap else None])
     rank_writer.main("particles", 8, 2, "BP5")
