@@ -305,7 +305,7 @@ def test_an_aggregator_cannot_have_a_sound_gradient_left_out(run_small, monkeypa
     aggregate = DirectAllReduce._aggregate
 
     def frame_the_first(self, *arguments):
-        findings = yield from aggregate(self, *arguments)
+        findings = aggregate(self, *arguments)
         if self._transport.group.members[self._rank] == 1:
             findings = {
                 owners: one._replace(unusable=one.unusable | {0})
