@@ -19,7 +19,8 @@ def describe_model(trained: TrainedModel, ranges: Mapping[str, tuple[float, floa
     weights = f"{about['parameters']:,} weights, " if "parameters" in about else ""
     lines = [f"{type(trained).__name__} of {use}: {weights}step {about.get('step', 0)}"]
     for name, declared in about.get("arrays", {}).items():
-        shape = trained.examples[name].shape[1:] if name in trained.examples else declared["row"]
+        examples = trained.examples.get(name)
+        shape = declared.get("row") if examples is None else examples.shape[1:]
         sizes = ", ".join(str(size or "any") for size in ["samples", *(shape or ["..."])])
         labels = [one.label for one in trained.contract.channels([name]) if one.label != name]
         lines.append(f"  {name} ({sizes}){': ' * bool(labels)}{', '.join(labels)}")
