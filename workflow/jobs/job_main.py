@@ -48,6 +48,7 @@ DONE, BAD_INPUT, FAILED, INTERRUPTED = 0, 2, 3, 130
 MAX_FRUITLESS = 3  # consecutive starts that may end without a new checkpoint
 STARTS = "job/starts"  # a line per start: the job's ID and the checkpoint that it began with
 POLL_S = 0.1
+SIGNAL_S = 1.0  # until a signal of Slurm has reached every process of the job
 # A run that fails with one of these errors may go on with new processes.
 INFRASTRUCTURE = (ClusterLost, DeliberateLoss, DeviceFailed, NodeLost, PayloadLost, QuorumError)
 
@@ -92,8 +93,13 @@ class Supervisor:
         if self._job.status().state != "RUNNING":  # Slurm is already ending or requeueing it
             return INTERRUPTED
         log.info("Requeueing job %s.", self._job.id)
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the requeue also signals scontrol
-        self._job.requeue()
+        try:
+            self._job.requeue()
+        except ConfigError:
+            # A requeue sends SIGTERM to all of the job, and may reach scontrol before it exits.
+            time.sleep(SIGNAL_S)
+            if signal.SIGTERM not in self._signals:
+                raise
         return None
 
     def _attempt(self) -> int | None:

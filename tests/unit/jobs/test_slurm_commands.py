@@ -1,12 +1,16 @@
 """Queries inside a job do not depend on the user's defaults or on hidden partitions."""
 
 import os
+import subprocess
+import sys
 
 import pytest
 
+from workflow.config.template import TEMPLATE
 from workflow.errors import ConfigError
 from workflow.jobs import gpu_shares, slots
-from workflow.jobs.slurm import SlurmJob
+from workflow.jobs.job import CONFIG, EXIT_CODE
+from workflow.jobs.slurm import SCRIPT, SlurmJob
 from workflow.jobs.slurm_commands import cpus_per_node
 from workflow.utils import gpus
 
@@ -65,3 +69,23 @@ def test_a_refused_requeue_says_how_to_continue(fake, tmp_path):
     fake("scontrol", 'echo "$* is disabled" >&2; exit 1')
     with pytest.raises(ConfigError, match=f"requeue 7 is disabled.*--out {tmp_path} --continue"):
         SlurmJob("7", tmp_path).requeue()
+
+
+WARNED_JOB = """
+import signal, sys
+from workflow.jobs import job_main
+
+job_main.Supervisor._attempt = lambda self: signal.raise_signal(signal.SIGUSR1)
+sys.exit(job_main.main())
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("scontrol", "code"), [("kill $PPID; exit 143", 130), ("exit 1", 3)])
+def test_a_requeue_that_ends_scontrol_has_not_failed(fake, tmp_path, scontrol, code):
+    (tmp_path / "job").mkdir()
+    (tmp_path / CONFIG).write_text(TEMPLATE)
+    fake("squeue", f"echo 'RUNNING|n1|1:00|{tmp_path / SCRIPT}'")
+    fake("scontrol", scontrol)
+    assert subprocess.run([sys.executable, "-c", WARNED_JOB, tmp_path]).returncode == code
+    assert (tmp_path / EXIT_CODE).exists() == (code == 3)
