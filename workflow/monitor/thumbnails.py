@@ -139,10 +139,12 @@ def momentum_thumbnails(
         shapes: Remove the mean and the spread of each true cloud (..., particles, k) from both.
     """
     unit = "standard deviations" if shapes else "m c"
+    # The squares of values in SI units can leave the range of single precision.
+    truth, model = truth.astype(np.float64), model.astype(np.float64)
     if shapes:
         mean, spread = truth.mean(axis=-2, keepdims=True), truth.std(axis=-2, keepdims=True)
         truth, model = ((cloud - mean) / np.where(spread, spread, 1) for cloud in (truth, model))
-    points = [np.reshape(cloud[..., :2], (-1, 2)).astype(np.float64) for cloud in (truth, model)]
+    points = [np.reshape(cloud[..., :2], (-1, 2)) for cloud in (truth, model)]
     ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
     margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)
     (left, bottom), (right, top) = (ends + np.stack([-margin, margin])).tolist()

@@ -136,6 +136,16 @@ def test_truth_and_model_have_the_same_axes():
     assert decode_thumbnail({**one, "pixels": [10**9, 10**9]}) is None
 
 
+@pytest.mark.parametrize("scale", [1e-25, 1e25])
+def test_the_shapes_of_clouds_do_not_depend_on_their_unit(scale):
+    cloud = np.random.default_rng(1).normal(size=(4, 100, 3)).astype(np.float32)
+    plain, scaled = (
+        momentum_thumbnails(one, one, window="", way="", shapes=True)[0]
+        for one in (cloud, cloud * scale)
+    )
+    np.testing.assert_allclose(decode_thumbnail(scaled), decode_thumbnail(plain))
+
+
 def test_a_stream_that_cannot_be_looked_at_is_still_learnt_from():
     class Odd:
         """An arrival that only has what learning needs."""
