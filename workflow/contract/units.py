@@ -7,7 +7,10 @@ import re
 from functools import cache, lru_cache
 from typing import Any
 
+from workflow.types import Unit
+
 BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
+QUANTITIES = ("length", "mass", "time", "current", "temperature", "substance", "luminosity")
 SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"(?i)\bdeg(?:rees?)?[ _.]*c(?:elsius)?\b|\bcelsius\b": "degC",
     r"(?i)\bdeg(?:rees?)?[ _.]*k(?:elvin)?\b|\bkelvin\b": "K",
@@ -44,9 +47,9 @@ def same_unit(first: str, second: str) -> bool:
 
 def _same_for_udunits(first: str, second: str) -> bool:
     try:
-        from cf_units import Unit
+        import cf_units
 
-        one, other = Unit(first), Unit(second)
+        one, other = cf_units.Unit(first), cf_units.Unit(second)
     except (ImportError, ValueError):
         return False
     return bool(one.is_udunits() and one == other)
@@ -58,7 +61,22 @@ def seconds_in(unit: str) -> float | None:
     return float(quantity.magnitude) if quantity is not None and quantity.check("[time]") else None
 
 
-def _in_base_units(text: str) -> Any:
+def parse_unit(text: str) -> Unit | None:
+    """Return the unit that a text such as "km/s" names, or None if it names none.
+
+    One that no factor converts to SI, such as degC or dB, is kept as a label.
+    """
+    one, two = _in_base_units(text), _in_base_units(text, times=2)
+    if one is None or two is None or not 0 < one.magnitude < math.inf:
+        return None
+    dimension = tuple(float(one.dimensionality.get(f"[{name}]", 0)) for name in QUANTITIES)
+    is_gaussian = dimension[1] % 1 != 0  # as Pint takes the gauss
+    if is_gaussian or not math.isclose(two.magnitude, 2 * one.magnitude):
+        return Unit(si=1.0, label=text)
+    return Unit(si=float(f"{one.magnitude:.15g}"), dimension=dimension)
+
+
+def _in_base_units(text: str, times: int = 1) -> Any:
     if len(text) > MAX_LENGTH:
         return None
     for spelling, replacement in SPELLINGS.items():
@@ -67,7 +85,8 @@ def _in_base_units(text: str) -> Any:
         return None
     registry = _registry()
     try:
-        return registry.Quantity(text).to_base_units()
+        quantity = registry.Quantity(text)
+        return registry.Quantity(times * quantity.magnitude, quantity.units).to_base_units()
     except Exception:  # Pint's parser raises many types
         return None
 

@@ -161,3 +161,21 @@ input()
             process.kill()
     assert answers == [b"refused", b"refused", b"writing"]
     billow.Writer(path).close()
+
+
+@pytest.mark.medium
+def test_a_writer_takes_the_units_of_files(tmp_path):
+    factors = {"km/s": 1e3, "eV": 1.602176634e-19, "hPa": 100, "g/cm^3": 1e3, "m s-1": 1, "%": 0.01}
+    factors |= dict.fromkeys(["kg m/s^2", "W/m/K", "1/s", "1", "C", "N*m", "mol/m**3", "cd"], 1)
+    units = {f"u{i}": text for i, text in enumerate([*factors, "degC"])}
+    with billow.Writer(tmp_path / "a.bp5", units=units) as writer:
+        writer.write(0, dict.fromkeys(units, np.ones(4)))
+    (frame,), _ = read(tmp_path / "a.bp5")
+    found = {text: frame.units[name] for name, text in units.items()}
+    assert {text: found[text].si for text in factors} == factors
+    assert found["eV"].dimension == found["N*m"].dimension == (2, 1, -2, 0, 0, 0, 0)
+    assert found["C"].dimension == (0, 0, 1, 1, 0, 0, 0)
+    assert found["degC"] == billow.Unit(si=1, label="degC")
+    for text in ("W/m K", "9**9**9", "nonsense"):
+        with pytest.raises(billow.BillowError, match="The unit"):
+            as_unit(text)

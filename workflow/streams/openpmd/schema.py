@@ -280,6 +280,8 @@ def _mesh(static: AttributeSet, form: IterationStructure, name: str, dimensions:
             f"{path}/position": _single(series.mesh_position.get(name, (0.0,) * len(spacing))),
         }
     )
+    if unit.label:
+        static.attributes[f"{mesh}/{UNIT_LABEL}"] = unit.label
     static.group(mesh if "/" in name else form.base + MESHES)
 
 
@@ -295,6 +297,8 @@ def _record(static: AttributeSet, form: IterationStructure, name: str) -> None:
             f"{form.base}{PARTICLES}{name}/unitSI": np.float64(unit.si),
         }
     )
+    if unit.label:
+        static.attributes[f"{record}/{UNIT_LABEL}"] = unit.label
 
 
 def patch_columns(dimensions: int, axes: Sequence[str] = ()) -> Iterable[str]:

@@ -49,7 +49,7 @@ class Writer:
         spacing: Cell size [m]: one number, or one per axis in the order of the arrays' axes.
         origin: Lower corner of the grid [m], in the same form.
         dt: Time per step [s].
-        units: By record, such as "u" or "e/momentum": SI symbols ("m/s"), a factor that converts
+        units: By record, such as "u" or "e/momentum": a text ("km/s", "eV"), a factor that converts
             to SI, or a `Unit`.
         parameters: Numbers that describe the simulation, available as `Frame.parameters`.
         wait: If the run disconnects, wait for it to be resumed. If False, steps are discarded
