@@ -45,6 +45,16 @@ def _parameter_value(value: Any) -> Any:
     return value
 
 
+def as_number(value: object) -> float | None:
+    """Return a finite number, also if it is text as from a CSV file; None for anything else."""
+    number = parse_number(value) if isinstance(value, str) else value
+    return number if isinstance(number, int | float) and math.isfinite(number) else None
+
+
+def _numbers(values: Sequence[object]) -> list[float]:
+    return [number for number in map(as_number, values) if number is not None]
+
+
 def _split_command(given: Any) -> Any:
     return shlex.split(given) if isinstance(given, str) else given
 
@@ -212,8 +222,9 @@ class EnsembleConfig(ConfigSection):
         ranges = {}
         for name, axis in self.axes.items():
             values = axis if isinstance(axis, list) else [axis.min, axis.max]
-            if not any(isinstance(value, str) for value in values):
-                ranges[name] = min(values), max(values)
+            numbers = _numbers(values)
+            if len(numbers) == len(values):
+                ranges[name] = min(numbers), max(numbers)
         return ranges
 
     @property
@@ -225,7 +236,7 @@ class EnsembleConfig(ConfigSection):
             if isinstance(axis, ParameterRange):
                 names += [name] * axis.log
             elif low > 0:
-                middle = statistics.median({*axis})
+                middle = statistics.median({*_numbers(axis)})
                 names += [name] * (middle < (math.sqrt(low * high) + (low + high) / 2) / 2)
         return tuple(names)
 

@@ -42,7 +42,9 @@ def first_member(config: Config) -> MemberProducer | None:
             MemberProducer.of(template, member)
         except ConfigError as e:
             raise ConfigError(f"source.ensemble: member {index}, {member.parameters}: {e}") from e
-    return replace(MemberProducer.of(template, design.member(0)), arguments=Arguments.of(config))
+    first, given = design.member(0), Arguments.of(config)
+    producer = MemberProducer.of(template, first)
+    return replace(producer, parameters=given.of_member(first), arguments=given)
 
 
 def _check_files(members: Sequence[Sequence[str]]) -> None:

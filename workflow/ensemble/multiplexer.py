@@ -288,7 +288,8 @@ class Multiplexer:
             position=step,
             digest=output.digest,
         )
-        parameters = self._arguments.added_to({**spec.numbers, **output.parameters})
+        given = self._arguments.of_member(spec)
+        parameters = self._arguments.added_to({**given, **output.parameters})
         return Published(
             output=output, number=number, position=position, member=label, parameters=parameters
         )
