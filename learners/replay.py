@@ -74,6 +74,7 @@ class Shard:
             to 1 GiB, the newest iteration.
         fair: False continues a run of an earlier release. That inserts boxes by their index, rounds
             the replayed share down, and does not draw evenly after the stream's end.
+        meshes: Whether the samples lie on meshes of any size, even if `arrays` lacks the edges.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class Shard:
         defers: bool = False,
         grows: bool = False,
         fair: bool = True,
+        meshes: bool = False,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
@@ -123,6 +125,7 @@ class Shard:
         self._fair = fair
         self._has_ended = False
         self._ragged = ragged
+        self._meshes = meshes or EDGES in arrays
         self._sampler = sampler
         self._defers = defers
         self._keep = keep
@@ -258,7 +261,7 @@ class Shard:
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
-            if got != wanted and EDGES in self._names and not self._ragged:
+            if got != wanted and self._meshes and not self._ragged:
                 if self._memory_bytes is not None and not self._by_reference():
                     raise DataError(
                         "Meshes of different sizes cannot spill. Remove replay.memory_mb."
@@ -321,7 +324,7 @@ class Shard:
         large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
         has_room = self._memory_bytes is None
         spills = large and any(piece.source.spills for piece in pieces)
-        if spills or (has_room and (large or EDGES in shapes)):
+        if spills or (has_room and (large or self._meshes)):
             return ReferenceStore(shapes)
         slots = max(recent, self._recent_size) + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)

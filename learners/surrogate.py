@@ -235,7 +235,7 @@ class Surrogate(TrainedModel):
             arrays, parameters = self._read(arrays, parameters)
             nodes = {POSITIONS: arrays[POSITIONS]} if POSITIONS in arrays else {}
             return again(arrays, parameters=parameters) | nodes
-        if isinstance(arrays, Mapping) and isinstance(arrays.get(EDGES), list):
+        if isinstance(arrays, Mapping) and _lists_meshes(arrays):
             each = [again(graph, parameters=parameters) for graph in ragged.singly(arrays)]
             results: dict[str, Any] = {name: [one[name][0] for one in each] for name in each[0]}
             return results
@@ -414,6 +414,13 @@ class Surrogate(TrainedModel):
 
     def _call(self, method: Any, arrays: Mapping[str, Array]) -> Any:
         return self.function.apply(method, self.tensors(arrays))
+
+
+def _lists_meshes(arrays: Mapping[str, Any]) -> bool:
+    """Return whether arrays are lists with an entry for each mesh, which need not be stackable."""
+    lists = {name: values for name, values in arrays.items() if isinstance(values, list)}
+    shapes = ({tuple(getattr(one, "shape", ())) for one in values} for values in lists.values())
+    return EDGES in lists or any(len(own) > 1 for own in shapes)
 
 
 def _count(draws: int) -> range:

@@ -15,7 +15,7 @@ from workflow.errors import ConfigError
 from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import EDGES, step_shapes
+from workflow.windows.steps import step_shapes
 
 Arrays = Mapping[str, Array]
 ATTEMPTS = 16  # to find a part of a sample that has valid cells
@@ -28,14 +28,21 @@ class Augmenter:
         stages: The transforms. Their frames have only the arrays of a sample.
         normaliser: That of the run.
         history: The number of input frames of a time window.
+        meshes: Whether the samples lie on meshes of any size.
     """
 
     def __init__(
-        self, stages: Sequence[Transform], *, normaliser: Normaliser | None, history: int
+        self,
+        stages: Sequence[Transform],
+        *,
+        normaliser: Normaliser | None,
+        history: int,
+        meshes: bool = False,
     ) -> None:
         self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
         self._normaliser = normaliser
         self._history = history
+        self._meshes = meshes
 
     def __call__(self, raw: Arrays, moments: Arrays, rng: np.random.Generator) -> dict[str, Array]:
         """Return the normalised batch for raw arrays (samples, ...), which may be stored.
@@ -46,7 +53,7 @@ class Augmenter:
         """
         data = without_context(raw)
         samples = [self._drawn(sample, rng) for sample in ragged.split(data)]
-        for name in () if EDGES in data else data:
+        for name in () if self._meshes else data:
             shapes = sorted({sample[name].shape for sample in samples})
             if len(shapes) > 1:
                 raise ConfigError(f"replay.augment must give '{name}' one shape, got {shapes}.")

@@ -169,3 +169,36 @@ def test_a_time_window_never_pairs_different_nodes(tmp_path, has_ids):
     scores = billow.evaluate(run, on=series, rollout=1)["steps"][1]
     assert scores["persistence"] == pytest.approx(1 / mesh["u"].std(), rel=1e-3)
     assert scores["samples"] == 6 + has_ids
+
+
+class PointNetwork(torch.nn.Conv1d):
+    def forward(self, *arrays):
+        return super().forward(sum(arrays))
+
+
+@pytest.mark.parametrize("inputs", [["input", "positions"], ["input"]])
+def test_a_network_of_points_needs_no_edges(tmp_path, inputs):
+    designs = write_designs(tmp_path)
+    config = generated(designs, "trajectory")
+    network = {"use": PointNetwork, "in_channels": 2, "out_channels": 1, "kernel_size": 1}
+    config["learners"]["model"] |= {"inputs": inputs, "network": network}
+    config["validation"]["data"] = [str(tmp_path / f"design_{i}.vtu") for i in (0, 1)]
+    whole = billow.run(config, SHORT, out=tmp_path / "whole", inline=True)
+    part = billow.run(config, SHORT, "limits.max_steps=9", out=tmp_path / "part", inline=True)
+    run = billow.resume(part.folder, "limits.max_steps=null", inline=True)
+    assert run.summary["weights_digest"] == whole.summary["weights_digest"]
+
+    model = billow.load_model(run, trust=("tests",))
+    meshes = [plate(14), plate(2)]
+    points = [np.array(mesh.points[:, :2].T, np.float32) for mesh in meshes]
+    predicted = model.predict(dict.fromkeys(inputs, points))["target"][0]
+    meshes[0].save(tmp_path / "new.vtu")
+    scores = billow.evaluate(run, on=tmp_path / "new.vtu")["steps"][1]
+    assert scores["model"] == pytest.approx(vrmse(predicted, meshes[0]["u"]), rel=1e-3)
+    out = tmp_path / "predicted.pvd"
+    assert command("infer", run.folder, "--on", tmp_path / "new.vtu", "--out", out) == 0
+    np.testing.assert_allclose(pyvista.read(out)[0]["u"], predicted[0], atol=1e-3)
+    assert command("export", run.folder, "--format", "onnx", "--out", tmp_path / "m.onnx") == 0
+    session = onnxruntime.InferenceSession(tmp_path / "m.onnx")
+    (exported,) = session.run(None, dict.fromkeys(inputs, points[0][None]))
+    np.testing.assert_allclose(exported[0], predicted, atol=1e-3)

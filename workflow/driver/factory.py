@@ -170,7 +170,11 @@ class ActorFactory:
             arguments["ragged"] = True
         if self._plan.sampler is not None:
             arguments["sampler"] = self._plan.sampler
-        rules = {"grows": replay.recent is None, "fair": self._plan.rules > 2}
+        rules = {
+            "grows": replay.recent is None,
+            "fair": self._plan.rules > 2,
+            "meshes": chains.has_mesh(self._plan.chain),
+        }
         return arguments | {name: rules[name] for name in rules if _shard_takes(replay.use, name)}
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:

@@ -168,6 +168,7 @@ def build_sampler(
             build_augmentation(config, chain),
             normaliser=normaliser,
             history=windows.history if windows else 0,
+            meshes=chains.has_mesh(chain),
         )
     shard = plugins.load(config.replay.use, "replay.use") if sampler else None
     if shard and "sampler" not in (plugins.parameters_of(shard) or ()):

@@ -25,6 +25,7 @@ from workflow.ingest.chain.checks import check
 from workflow.ingest.chain.description import (
     after_window,
     field_arrays,
+    has_mesh,
     history_length,
     is_ragged,
     keeps_references,
@@ -56,6 +57,7 @@ __all__ = [
     "field_arrays",
     "finish",
     "frame_rng",
+    "has_mesh",
     "has_static",
     "history_length",
     "is_ragged",

@@ -25,7 +25,7 @@ from workflow.errors import DataError
 from workflow.protocols import Transform
 from workflow.types import Box
 from workflow.windows import TimeWindows
-from workflow.windows.steps import INPUT, TARGET
+from workflow.windows.steps import EDGES, INPUT, TARGET
 
 
 def stage_name(stage: Transform) -> str:
@@ -149,6 +149,11 @@ def shapes_match(got: Shape, wanted: Shape) -> bool:
 def is_ragged(chain: Sequence[Transform]) -> bool:
     """Return whether a chain's samples keep their sizes and their integer types."""
     return bool(chain) and isinstance(chain[-1], ragged.Ragged)
+
+
+def has_mesh(chain: Sequence[Transform]) -> bool:
+    """Return whether a chain's samples lie on meshes, which may differ in size."""
+    return any(EDGES in stage.makes() for stage in chain)
 
 
 def field_arrays(chain: Sequence[Transform]) -> set[str]:

@@ -26,7 +26,6 @@ from workflow.runtime.executor import Executor
 from workflow.scoring.phases import TimeSpans
 from workflow.types import Dropped, Frame, Member, Sample
 from workflow.windows import Instant, ModelStep
-from workflow.windows.steps import EDGES
 
 log = logging.getLogger(__name__)
 
@@ -168,7 +167,9 @@ class FixedSet:
             for sample in self._samples
         ]
         other = next((found for found in shapes if found != shapes[0]), None)
-        if other is not None and not (chains.is_ragged(self._chain) or EDGES in other):
+        if other is not None and not (
+            chains.is_ragged(self._chain) or chains.has_mesh(self._chain)
+        ):
             raise ConfigError(f"{KEY} needs samples of one shape, got {shapes[0]} and {other}.")
 
 
