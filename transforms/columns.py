@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from transforms.records import real_particle_si, weighting_of
+from workflow.contract.particle_names import WEIGHTS
 from workflow.errors import ConfigError
 from workflow.types import Frame
 
@@ -49,7 +50,7 @@ class Columns:
         return tuple(f"{self.species}/{record}" for record in self.records)
 
     def optional(self) -> tuple[str, ...]:
-        records = ["weighting"]
+        records = [*WEIGHTS]
         if self.add_offset and OFFSETS.keys() & self.records:
             records.append("positionOffset")
         return tuple(f"{self.species}/{r}" for r in records if r not in self.records)

@@ -10,7 +10,7 @@ import numpy as np
 
 from workflow.arrays import scans
 from workflow.contract.off_grid import is_off_grid
-from workflow.errors import ConfigError, DataError
+from workflow.errors import INIT_ADVICE, ConfigError, DataError
 from workflow.types import Array, Frame
 from workflow.windows.steps import EDGES
 
@@ -26,7 +26,8 @@ def components(frame: Frame, records: Sequence[str]) -> list[str]:
     for record in records:
         found = sorted(path for path in frame.arrays if f"{path}/".startswith(f"{record}/"))
         if not found:
-            raise DataError(f"'{record}' is not in the frame, which has {', '.join(frame.arrays)}.")
+            others = ", ".join(frame.arrays)
+            raise DataError(f"'{record}' is not in the frame, which has {others}. {INIT_ADVICE}")
         if _is_particle_data(frame, found[0]):
             raise ConfigError(
                 f"'{record}' is particle data, not a mesh. Use transforms.columns:Columns for it."

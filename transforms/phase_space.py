@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
@@ -18,6 +18,7 @@ from transforms.records import (
     weighting_power,
 )
 from workflow.contract import ArrayMeaning, Channel, DataContract
+from workflow.contract.particle_names import WEIGHTS
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.positions import position_cells, position_m
 from workflow.streams.openpmd.step import StreamWarnings
@@ -49,6 +50,8 @@ class PhaseSpace:
         weight: Add each row's statistical weight, scaled to a mean magnitude of 1. Use it with
             `Subsample(by="uniform")`; after a draw by weight it is always 1.
         name: Name of the output array, (n, 3 to 10) float32.
+        momentum: Its components along x, y and z, such as [px, py, pz], if the species has no
+            record `momentum`.
     """
 
     converts_units = "normalises"
@@ -58,6 +61,7 @@ class PhaseSpace:
     position: tuple[Literal["x", "y", "z", "r"], ...] = ()
     weight: bool = False
     name: str = "particles"
+    momentum: tuple[str, str, str] | None = None
 
     def __post_init__(self) -> None:
         if self.change not in ("always", "never"):
@@ -76,7 +80,7 @@ class PhaseSpace:
             )
 
     def needs(self) -> tuple[str, ...]:
-        records = ["momentum", "weighting", "mass"]
+        records = [*(self.momentum or ["momentum"]), "weighting", "mass"]
         if self.change == "always":
             records.append("momentumPrev1")
         if self.position:
@@ -84,7 +88,7 @@ class PhaseSpace:
         return tuple(f"{self.species}/{record}" for record in records)
 
     def optional(self) -> tuple[str, ...]:
-        records = ["weighting", "mass", *(["positionOffset"] if self.position else [])]
+        records = [*WEIGHTS, "mass", *(["positionOffset"] if self.position else [])]
         return tuple(f"{self.species}/{record}" for record in records)
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
@@ -112,7 +116,8 @@ class PhaseSpace:
         return StreamWarnings(f"PhaseSpace of {self.species}")
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        u = normalised_momentum(frame, self.species, "momentum", self._warnings)  # (n, 3) [m c]
+        momentum = self.momentum or "momentum"
+        u = normalised_momentum(frame, self.species, momentum, self._warnings)  # (n, 3) [m c]
         parts = [u]
         if self.change == "always":
             parts.append(u - normalised_momentum(frame, self.species, "momentumPrev1"))
@@ -128,10 +133,14 @@ class PhaseSpace:
 
 
 def normalised_momentum(
-    frame: Frame, species: str, record: str, warnings: StreamWarnings | None = None
+    frame: Frame, species: str, record: str | Sequence[str], warnings: StreamWarnings | None = None
 ) -> Float64:
-    """Return u = p / (m c) = gamma beta of physical particles, (n, 3)."""
-    paths = [f"{species}/{record}/{axis}" for axis in "xyz"]
+    """Return u = p / (m c) = gamma beta of physical particles, (n, 3).
+
+    `record` is the name of the momentum, or the names of its three components.
+    """
+    components = [f"{record}/{axis}" for axis in "xyz"] if isinstance(record, str) else record
+    paths = [f"{species}/{component}" for component in components]
     mass_path = f"{species}/mass"
     weighting = weighting_of(frame, species)
     mass = np.zeros(1)

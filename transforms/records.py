@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from workflow.errors import DataError
+from workflow.contract.particle_names import WEIGHTS
+from workflow.errors import INIT_ADVICE, DataError
 from workflow.types import Array, Frame, Unit
 
 Float64 = NDArray[np.float64]
@@ -18,9 +19,9 @@ def array_of(frame: Frame, path: str) -> Array:
         if others := [p for p in frame.arrays if p.startswith(record)]:
             raise DataError(
                 f"{path}: not in the frame, which has {', '.join(others)}. Select components by "
-                "name with transforms.columns:Columns."
+                f"name with transforms.columns:Columns. {INIT_ADVICE}"
             )
-        raise DataError(f"{path}: not in the frame. Have the simulation write it.")
+        raise DataError(f"{path}: not in the frame. Have the simulation write it. {INIT_ADVICE}")
     if np.iscomplexobj(frame.arrays[path]):
         raise DataError(f"{path} is complex. Convert it in a transform of your own.")
     return frame.arrays[path]
@@ -33,10 +34,16 @@ def unit_of(frame: Frame, path: str) -> Unit:
     return frame.units[path]
 
 
+def weights_path(frame: Frame, species: str) -> str | None:
+    """Return the path of a species' weights, if it has them under a usual name."""
+    paths = (f"{species}/{name}" for name in WEIGHTS)
+    return next((path for path in paths if path in frame.arrays), None)
+
+
 def weighting_of(frame: Frame, species: str) -> Float64 | None:
     """Return the physical particles per macro-particle, (n,), or None without such a record."""
-    path = f"{species}/weighting"
-    if path not in frame.arrays:
+    path = weights_path(frame, species)
+    if path is None:
         return None
     return array_of(frame, path).astype(np.float64) * frame.units.get(path, Unit(si=1.0)).si
 
@@ -51,7 +58,7 @@ def real_particle_si(frame: Frame, path: str, weighting: Float64 | None) -> Floa
     """Return a record component per physical particle in SI units, (n,)."""
     values = array_of(frame, path).astype(np.float64) * unit_of(frame, path).si
     power = weighting_power(frame, path)
-    if not power or path.endswith("/weighting"):
+    if not power or path.partition("/")[2] in WEIGHTS:
         return values
     if weighting is None:
         raise DataError(

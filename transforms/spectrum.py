@@ -10,7 +10,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from workflow.errors import ConfigError, DataError
+from workflow.errors import INIT_ADVICE, ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.types import Array, Box, Frame, Unit
@@ -133,7 +133,7 @@ def amplitude_paths(arrays: Mapping[str, Array], record: str) -> list[str]:
     """Return the paths of the arrays whose squares sum to |A|^2."""
     paths = sorted(p for p in arrays if p == record or p.startswith(record + "/"))
     if not paths:
-        raise DataError(f"{record}: not in the frame. Have the simulation write it.")
+        raise DataError(f"{record}: not in the frame. Have the simulation write it. {INIT_ADVICE}")
     for stem in {p[:-3] for p in paths if p.endswith(PAIR)}:
         if stem + "_Re" not in arrays or stem + "_Im" not in arrays:
             raise DataError(

@@ -10,10 +10,12 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from transforms.records import array_of, weights_path
 from workflow.arrays.ranges import RangeSampling, all_equal
+from workflow.contract.particle_names import WEIGHTING, WEIGHTS
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.types import Array, Dropped, Frame
+from workflow.types import Array, Dropped, Frame, Unit
 
 BLOCK = 32  # weights per partial sum
 
@@ -22,7 +24,7 @@ BLOCK = 32  # weights per partial sum
 class Subsample:
     """Sample a fixed number of particles of a species from its physical distribution.
 
-    Macro-particles are drawn in proportion to their `weighting`, so one may appear several times.
+    Macro-particles are drawn in proportion to their weights, so one may appear several times.
     If the weights are equal or absent, the draw is uniform and without replacement. All arrays of
     the species use the same indices.
 
@@ -41,6 +43,9 @@ class Subsample:
             replacement. Empty boxes are always dropped.
         ranges: Number of ranges to read, or None to read the whole species.
         by: "uniform" ignores the weights. Add them as a column with `PhaseSpace.weight`.
+        weights: The record of the weights, such as "w", which later stages get as "weighting".
+            Negative charges count by their magnitude. By default it is "weighting", "weight",
+            "weights", "Weight" or "particle_weight".
     """
 
     particles: int
@@ -48,6 +53,7 @@ class Subsample:
     short: Literal["drop", "repeat"] = "drop"
     ranges: int | None = None
     by: Literal["weight", "uniform"] = "weight"
+    weights: str | None = None
 
     def __post_init__(self) -> None:
         at_most(self, MAX_PARTICLES, "particles")
@@ -63,10 +69,12 @@ class Subsample:
         self.reads()  # validates the number of ranges
 
     def needs(self) -> tuple[str, ...]:
-        return ()
+        return (f"{self.species}/{self.weights}",) if self.weights else ()
 
     def optional(self) -> tuple[str, ...]:
-        return (f"{self.species}/weighting",) if self.by == "weight" else ()
+        if self.weights or self.by == "uniform":
+            return ()
+        return tuple(f"{self.species}/{name}" for name in WEIGHTS)
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
         return {}
@@ -81,12 +89,17 @@ class Subsample:
             return {}
         return {
             self.species: RangeSampling(
-                particles=self.particles, ranges=self.ranges, weighted=self.by == "weight"
+                particles=self.particles,
+                ranges=self.ranges,
+                weighted=self.by == "weight",
+                weights=(self.weights,) if self.weights else WEIGHTS,
             )
         }
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         prefix = self.species + "/"
+        if self.weights:
+            frame = _with_weighting(frame, prefix + self.weights, prefix + WEIGHTING)
         paths = [path for path in frame.arrays if path.startswith(prefix)]
         if not paths:
             return Dropped(key=frame.key, by="Subsample", reason=f"missing: species {self.species}")
@@ -97,7 +110,7 @@ class Subsample:
         if count < self.particles and self.short == "drop":
             reason = f"short box: {count} of {self.particles} particles"
             return Dropped(key=frame.key, by="Subsample", reason=reason)
-        weights = frame.arrays.get(prefix + "weighting")
+        weights = frame.arrays.get(weights_path(frame, self.species) or "")
         resampled = dict(frame.resampled)
         uniform = self.by == "uniform" or self.species in resampled
         if uniform or weights is None or all_equal(weights):
@@ -106,6 +119,15 @@ class Subsample:
             chosen, resampled[self.species] = draw_by_weight(weights, self.particles, rng)
         kept = {path: gather(frame.arrays[path], chosen) for path in paths}
         return dataclasses.replace(frame, arrays={**frame.arrays, **kept}, resampled=resampled)
+
+
+def _with_weighting(frame: Frame, path: str, usual: str) -> Frame:
+    """Give the weights at `path` their `usual` path too."""
+    weights = array_of(frame, path)
+    if weights.max(initial=0) <= 0:
+        weights = np.abs(weights)
+    units = {**frame.units, usual: frame.units.get(path, Unit(si=1.0))}
+    return dataclasses.replace(frame, arrays={**frame.arrays, usual: weights}, units=units)
 
 
 def draw(count: int, wanted: int, rng: np.random.Generator) -> NDArray[np.int64]:

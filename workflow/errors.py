@@ -39,6 +39,10 @@ def context_of(error: BaseException) -> list[str]:
     return [note for note in getattr(error, "__notes__", ()) if note.startswith(CONTEXT)]
 
 
+# Ends each refusal of a record that the source lacks.
+INIT_ADVICE = "`billow init --from OUTPUT` writes a config that fits a simulation's output."
+
+
 def sanitise_text(text: object) -> str:
     """Replace unprintable characters with "?", so that text from a stream is safe to print."""
     return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in str(text))

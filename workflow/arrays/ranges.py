@@ -8,7 +8,7 @@ uniform sample. `billow bench ranges` measures the sampling error and the cost p
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -29,11 +29,13 @@ class RangeSampling:
         particles: Number of particles to read.
         ranges: Number of ranges, from 1 to `particles`.
         weighted: Use ranges only where all weights are equal, and read other boxes in full.
+        weights: The records that may hold the weights.
     """
 
     particles: int
     ranges: int
     weighted: bool = False
+    weights: tuple[str, ...] = field(default=("weighting",), compare=False)
 
     def __post_init__(self) -> None:
         if not 1 <= self.ranges <= self.particles:

@@ -34,7 +34,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
 from workflow.driver.source.source_restarts import SourceSupervisor
-from workflow.errors import BillowError, DataError
+from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.local.trained_chain import may_augment
 from workflow.monitor.memory import MemorySampler
@@ -534,6 +534,7 @@ class BaseRun(ABC):
                 f"{unusable} of {received} frames were dropped, most by "
                 f"{worst.removeprefix('dropped: ')}. The stream contains "
                 f"{', '.join(self.ingest.in_flight.records)}.\nFix the stream or transforms.chain."
+                + f" {INIT_ADVICE}"
                 + (STATIC_HINT if "missing:" in worst else "")
                 + f"\nlimits.max_dropped allows {limit:.0%}."
             )

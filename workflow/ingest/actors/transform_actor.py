@@ -104,9 +104,10 @@ class TransformActor:
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._weight_records = [
-            f"{species}/weighting"
+            f"{species}/{name}"
             for species, sampling in chains.partial_reads(self._chain).items()
             if sampling.weighted
+            for name in sampling.weights
         ]
         stacks = chains.stacks_first(self._chain)
         self._apply_chain: Callable[..., Sample | Frame | Dropped] = chains.prepare

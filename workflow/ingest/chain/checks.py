@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.transform_abilities import ChecksPlace, supports
-from workflow.errors import ConfigError
+from workflow.abilities.transform_abilities import ChecksPlace, FixesCounts, supports
+from workflow.contract.particle_names import WEIGHTING, WEIGHTS, likely_weights
+from workflow.errors import INIT_ADVICE, ConfigError
 from workflow.ingest.chain.description import (
     from_stream,
     is_available,
@@ -17,6 +18,7 @@ from workflow.ingest.chain.description import (
 )
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
+from workflow.streams.layouts.store import warn_once
 
 
 def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:
@@ -30,7 +32,9 @@ def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:
         ConfigError: A record is missing, stages are misordered, or their outputs are invalid.
     """
     if available is not None:
-        _check_records(chain, sorted(available))
+        records = sorted(available)
+        _check_records(chain, records)
+        _warn_of_unused_weights(chain, records)
     _check_partial_reads(chain)
     _check_unique_names(chain)
     _check_taken_arrays(chain)
@@ -48,7 +52,7 @@ def _check_records(chain: Sequence[Transform], available: Sequence[str]) -> None
         if all_species and species is not None and species not in all_species:
             raise ConfigError(
                 f"transform {name}: the stream has no species "
-                f"'{species}'.{suggest_name(species, all_species)}"
+                f"'{species}'.{suggest_name(species, all_species)} {INIT_ADVICE}"
             )
         needed = [*mandatory_records(stage), *abilities.static_records(stage)]
         for record in from_stream(needed, chain[:i]):
@@ -56,7 +60,22 @@ def _check_records(chain: Sequence[Transform], available: Sequence[str]) -> None
                 raise ConfigError(
                     f"transform {name} needs the record '{record}'; the stream contains "
                     f"{', '.join(available) or 'nothing'}. Have the simulation write '{record}', "
-                    f"or configure {name} without it."
+                    f"or configure {name} without it. {INIT_ADVICE}"
+                )
+
+
+def _warn_of_unused_weights(chain: Sequence[Transform], available: Sequence[str]) -> None:
+    """Warn if a stage would draw by weight, but the weights have a name that it does not know."""
+    for stage in chain:
+        prefix = f"{abilities.species_of(stage)}/"
+        if supports(stage, FixesCounts) and prefix + WEIGHTING in abilities.optional_records(stage):
+            own = [record.removeprefix(prefix) for record in available if record.startswith(prefix)]
+            name = likely_weights(own)
+            if name is not None and name not in WEIGHTS:
+                warn_once(
+                    stage_name(stage),
+                    f"all particles are drawn alike, but {prefix}{name} may hold their weights. "
+                    f"If it does, set `weights: {name}`, and otherwise `by: uniform`.",
                 )
 
 
