@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from workflow.contract.units import unit_text
+from workflow.suggestion.array_ledger import ledger_comments, unread_entry
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import layout_lines
 from workflow.types import Unit
-
-BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
 
 
 def inventory_lines(source: Inventory) -> Iterator[str]:
@@ -36,6 +36,9 @@ def inventory_lines(source: Inventory) -> Iterator[str]:
         yield from _records(mesh.units)
     if source.inferred is not None:
         yield from layout_lines(source.inferred)
+        arrays = source.arrays.by_name.items()
+        unread = {name: unread_entry(array) for name, array in arrays if array.reason}
+        yield from (f"  {comment}" for comment in ledger_comments(unread))
 
 
 def _span(values: Sequence[float], form: str = "") -> str:
@@ -56,7 +59,6 @@ def _records(units: Mapping[str, Unit]) -> Iterator[str]:
 def _unit(unit: Unit) -> str:
     if unit.label:
         return unit.label
-    powers = zip(BASE_UNITS, unit.dimension, strict=False)
-    words = [name if power == 1 else f"{name}^{power:g}" for name, power in powers if power]
+    words = unit_text(unit.dimension).split()
     factor = [f"{unit.si:.6g}"] if unit.si != 1 or not words else []
     return " ".join(factor + words) + (" per macro-particle" if unit.macro_weighted else "")

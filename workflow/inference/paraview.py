@@ -101,7 +101,8 @@ class ParaViewOutput:
         values = _by_record(channels, declared.records if declared else {}, depth=2)
         if step and declared and isinstance(store := step.file, VtkStore):
             spec = declared.records["position"]
-            place, axes = spec.array.partition("/")[0], _axes(spec, len(positions))
+            store, name = store.locate(spec.array)
+            place, axes = name.partition("/")[0], _axes(spec, len(positions))
             if place in ("points", "cells"):
                 return writer.on_geometry(
                     store.ask("geometry", place), place, positions, axes, values
@@ -140,7 +141,8 @@ class ParaViewOutput:
             and record in specs
             and isinstance(store := step.file, VtkStore)
         ):
-            place = "cells" if specs[record].array.startswith("cell") else "points"
+            store, name = store.locate(specs[record].array)
+            place = "cells" if name.startswith("cell") else "points"
             positions = np.reshape(np.meshgrid(*vectors, indexing="ij"), (len(shape), -1))
             return self._datasets.on_geometry(
                 store.ask("geometry", place), place, positions, axes, values

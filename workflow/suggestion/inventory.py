@@ -1,14 +1,16 @@
-"""List what a recorded source contains, from its metadata alone."""
+"""List what a recorded source contains."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 
 from workflow import streams
+from workflow.contract.particle_names import likely_weights
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import detect_contact_engine, resolve_source, series_exists
@@ -20,7 +22,8 @@ from workflow.streams.readers.probe import RecordingInfo
 from workflow.streams.readers.probe import readable_iterations as readable_iterations
 from workflow.suggestion.layouts.changes import MAX_OUTPUTS
 from workflow.suggestion.layouts.infer import InferredLayout, infer_layout
-from workflow.types import Unit
+from workflow.suggestion.stored_arrays import StoredArrays
+from workflow.types import Frame, Unit
 
 MAX_STAMPS = 50_000  # outputs whose times are tried
 
@@ -32,10 +35,12 @@ class SpeciesInfo:
     Attributes:
         counts: Macro-particles in each iteration that has the species.
         units: Unit of each component, such as "momentum/x".
+        weight_signs: Those among its likely weights, in the first box that has any.
     """
 
     counts: list[int] = field(default_factory=list)
     units: dict[str, Unit] = field(default_factory=dict)
+    weight_signs: set[int] = field(default_factory=set)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +73,14 @@ class Inventory:
     meshes: dict[str, MeshInfo] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)  # why, for each such iteration
     stamps: list[tuple[Stamp, Sequence[str]]] = field(default_factory=list)  # with the records
+    arrays: StoredArrays = field(default_factory=StoredArrays)
+    parameters: dict[str, list[float]] = field(default_factory=dict)  # as far as `stamps`
+
+    @cached_property
+    def varying_parameters(self) -> list[str]:
+        """The names of the parameters that all outputs have, but not with one value."""
+        complete = (n for n, values in self.parameters.items() if len(values) == len(self.stamps))
+        return sorted(name for name in complete if len(set(self.parameters[name])) > 1)
 
     def stamps_with(self, records: Sequence[str]) -> list[Stamp]:
         """Return the steps and times of the outputs that have these records."""
@@ -104,7 +117,13 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
     layout = inferred.layout if inferred else None
     # `describe` goes first: it survives a file that crashes the engine.
     recording = streams.describe(path, engine, layout)
-    found = Inventory(path=path, engine=engine, recording=recording, inferred=inferred)
+    found = Inventory(
+        path=path,
+        engine=engine,
+        recording=recording,
+        inferred=inferred,
+        arrays=StoredArrays(inferred),
+    )
     reader = streams.open_reader(engine, path, name=path.name, follow=False, layout=layout)
     with closing(reader):
         iterations = readable_iterations(reader, found.unreadable)
@@ -112,11 +131,14 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
             if not inferred or len(found.stamps) < MAX_OUTPUTS:
                 _add(found, iteration)
             found.stamps.append((Stamp.of(iteration), iteration.offers()))
+            for name, value in iteration.parameters.items():
+                found.parameters.setdefault(name, []).append(value)
             iteration.release()
     return found
 
 
 def _add(found: Inventory, iteration: Iteration) -> None:
+    found.arrays.add(iteration)
     found.boxes.append(len(iteration.boxes))
     found.axes = iteration.boxes[0].axes if iteration.boxes else found.axes
     found.iterations.append(iteration.iteration)
@@ -140,4 +162,16 @@ def _add(found: Inventory, iteration: Iteration) -> None:
             species = found.species.setdefault(name, SpeciesInfo())
             species.units |= {path.partition("/")[2]: unit for path, unit in units.items()}
     for name, count in counts.items():
-        found.species[name].counts.append(count)
+        species = found.species[name]
+        species.counts.append(count)
+        if count and not species.weight_signs and (weights := likely_weights(species.units)):
+            species.weight_signs = _signs(iteration, f"{name}/{weights}")
+
+
+def _signs(iteration: Iteration, path: str) -> set[int]:
+    for box in iteration.boxes:
+        (frame,) = iteration.read([box], [path])
+        if isinstance(frame, Frame) and frame.arrays[path].any():
+            values = frame.arrays[path].real
+            return {sign for sign, has in ((-1, values < 0), (1, values > 0)) if has.any()}
+    return set()

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from workflow.contract.particle_names import WEIGHTS, likely_weights, motion_components
 from workflow.errors import ConfigError, sanitise_text
 from workflow.streams.files.foreign import RECIPE
+from workflow.suggestion.array_ledger import (
+    LEFT_OUT,
+    Proposal,
+    account,
+    beside_particles,
+    ledger_text,
+)
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
@@ -19,6 +28,7 @@ from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
 LR = 0.03  # at the first step
+POSITION = re.compile(r"position/.*|[xyz]|x[123]")
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
@@ -35,7 +45,10 @@ seed: 1
 transforms:                 # species in this source: {all_species}
   count: {readers}{limit}
   chain:
-    - {{use: "transforms.subsample:Subsample", species: {species}, particles: 256, short: repeat}}
+    - use: transforms.subsample:Subsample
+      species: {species}
+      particles: 256
+      short: repeat{weights}
     - {features}
   normaliser:
     use: transforms.normalise:RunningNormaliser
@@ -58,17 +71,22 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
     """Return YAML that trains an autoencoder on one species, by default the most numerous.
 
     A source without particles gets a config for its meshes, or for its unstructured mesh. The
-    config is tried on the source, and ends with comments on the outcome.
+    config is tried on the source, and ends with comments on each array and on the outcome.
 
     Raises:
         ConfigError: The source has no such particles, or would give no training sample.
     """
-    text = _untried_config(source, species)
-    lines = (" ".join(sanitise_text(line).split()) for line in try_config(source, text))
+    proposal = _propose(source, species)
+    outcome = try_config(source, proposal.text)
+    entries = account(source, proposal)
+    if unused := sum(entry.role == LEFT_OUT for entry in entries.values()):
+        outcome.append(f"The config leaves out {unused} of {len(entries)} arrays and numbers.")
+    text = proposal.text + ledger_text(source, entries)
+    lines = (" ".join(sanitise_text(line).split()) for line in outcome)
     return text + "\n" + "".join(f"{TRIED}{line}\n" for line in lines)
 
 
-def _untried_config(source: Inventory, species: str | None) -> str:
+def _propose(source: Inventory, species: str | None) -> Proposal:
     totals = {name: sum(info.counts) for name, info in source.species.items() if any(info.counts)}
     if source.inferred is not None and species is None:
         layout = source.inferred.layout
@@ -94,19 +112,22 @@ def _untried_config(source: Inventory, species: str | None) -> str:
             f"{source.path} has no particles of '{species}'. Choose from: {', '.join(totals)}."
         )
     info = source.species[species]
-    features, groups = _features(species, _changing(source, species) or info.units)
+    weights = likely_weights(info.units)
+    signed = weights if len(info.weight_signs) > 1 else None
+    features, groups = _features(species, _changing(source, species) or info.units, signed)
     # Boxes may be empty, so only one sample per populated iteration is certain.
     iterations = sum(map(bool, info.counts))
     readers, per_reader = choose_readers(max(source.boxes), max(info.counts))
     boxes = readers * per_reader or sum(source.boxes) / len(source.boxes)
     samples = iterations * boxes
-    return (TEMPLATE + OPTIMIZER).format(
+    text = (TEMPLATE + OPTIMIZER).format(
         source=_source_section(source),
         tiles=json.dumps(dict.fromkeys(source.axes or ("x", "y"), 2)),
         all_species=json.dumps(sorted(totals))[1:-1],
         readers=readers,
         limit=LIMIT.format(per_reader) if per_reader else "",
         species=_quote(species),
+        weights=_weights_line(weights, info.weight_signs),
         features=features,
         groups=groups,
         every=min(6, max(2, len(source.boxes))),
@@ -116,6 +137,16 @@ def _untried_config(source: Inventory, species: str | None) -> str:
         lr=LR,
         columns=sum(map(len, groups)),
     )
+    return Proposal(text, beside_particles(source, species))
+
+
+def _weights_line(weights: str | None, signs: set[int]) -> str:
+    """Return the setting of `Subsample` for these weights, unless its defaults suit them."""
+    if len(signs) > 1:
+        return "\n      by: uniform   # the weights have both signs, so they are a column"
+    if weights is None or (weights in WEIGHTS and -1 not in signs):
+        return ""
+    return f"\n      weights: {_quote(weights)}   # Check: particles are drawn in proportion to it"
 
 
 def _refuse_fixed_points(path: Path, inferred: InferredLayout) -> None:
@@ -151,14 +182,24 @@ def _changing(source: Inventory, species: str) -> dict[str, Unit]:
     return {name: unit for name, unit in units.items() if name.partition("/")[0] not in static}
 
 
-def _features(species: str, units: Mapping[str, Unit]) -> tuple[str, list[list[int]]]:
-    """Return the transform that makes the columns, and their normalisation groups."""
+def _features(
+    species: str, units: Mapping[str, Unit], signed: str | None
+) -> tuple[str, list[list[int]]]:
+    """Return the transform that makes the columns, and their normalisation groups.
+
+    Args:
+        signed: The record of weights by which particles cannot be drawn, if there is one.
+    """
     momenta = [units.get(f"momentum/{axis}") for axis in "xyz"]
-    if "mass" in units and all(unit and tuple(unit.dimension) == MOMENTUM for unit in momenta):
+    has_momenta = all(unit and tuple(unit.dimension) == MOMENTUM for unit in momenta)
+    if "mass" in units and has_momenta and signed is None:
         use = '"transforms.phase_space:PhaseSpace"'
         return f"{{use: {use}, species: {_quote(species)}, change: never}}", [[0, 1, 2]]
-    records = [name for name in units if name.startswith(("position/", "momentum/", "velocity/"))]
-    records = records or [name for name in units if name not in ("id", "weighting")] or [*units]
+    motion, weights = motion_components(units), likely_weights(units)
+    records = [name for name in units if POSITION.fullmatch(name) or name in motion]
+    records = records or [name for name in units if name not in ("id", weights)] or [*units]
+    if signed is not None and signed not in records:
+        records.append(signed)
     use = '"transforms.columns:Columns"'
     stage = f"{{use: {use}, species: {_quote(species)}, records: {_quote(records)}}}"
     return stage, [[column] for column in range(len(records))]

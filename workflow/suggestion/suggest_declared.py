@@ -6,6 +6,7 @@ from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
+from workflow.suggestion.array_ledger import Proposal
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import UNROLL, pairing_settings, takes_interval
@@ -48,7 +49,7 @@ LARGE = {  # settings for a mesh that needs seeds
 Stage = dict[str, Any]
 
 
-def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -> str:
+def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
     """Return YAML that trains a U-Net on the fields, or a graph network on the nodes of a `mesh`.
 
     Args:
@@ -85,7 +86,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
             f"{source.path} has {'only one output' if steady else 'no values that change'}. "
             "Predicting the next output needs at least two that differ."
         )
-    varying = sorted(name for name, values in seen.parameters.items() if len(values) > 1)
+    varying = [*source.varying_parameters]
     chain: list[Stage] = [{"use": "transforms.fields:NextStep", "records": predicted}]
     prescribed = {k: patches for k, patches in source.inferred.prescribed.items() if k in predicted}
     chain[0] |= {"given": given + [PRESCRIBED] * bool(prescribed)} if given else {}
@@ -116,7 +117,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    return TEMPLATE.format(
+    text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
         **replay_settings(grid, seen.channels(predicted), batch_size)
@@ -127,6 +128,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         lr=UNET_LR if mesh is None else GRAPH_LR,
         after_end=STEPS,
     )
+    return Proposal(text)
 
 
 def _count_edges(source: Inventory, mesh: str | None) -> int:
@@ -134,13 +136,13 @@ def _count_edges(source: Inventory, mesh: str | None) -> int:
     return max(edges.counts) if edges else 0
 
 
-def _steady_config(source: Inventory, section: str, mesh: str | None) -> str:
+def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
     """Return YAML that predicts the results of a design from all else that is known of it."""
     assert source.inferred is not None
     seen, results = source.inferred.changes, source.inferred.targets
     inputs = [n for n in seen.shapes if n not in results and not n.startswith(f"{mesh}_edges/")]
     fields = [name for name in results if name in seen.shapes]
-    names = sorted(seen.parameters.keys() - {*results})
+    names = [name for name in source.varying_parameters if name not in results]
     if len(seen.outputs) < 2 or not inputs or not (fields or mesh):
         raise ConfigError(f"{source.path} needs several designs, each with inputs and results.")
     chain: list[Stage] = [{"use": "transforms.fields:Channels", "records": inputs, "name": "input"}]
@@ -161,7 +163,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> str:
         chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    return TEMPLATE.format(
+    text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
         **replay_settings([], 0, 2) | (LARGE if has_seeds else {}),
@@ -171,6 +173,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> str:
         lr=UNET_LR if mesh is None else GRAPH_LR,
         after_end=5 * STEPS,
     )
+    return Proposal(text, dict.fromkeys(results, "a result, but the model predicts the fields"))
 
 
 def _on_grid(stages: list[Stage], grid: list[int], *, staggered: bool) -> list[Stage]:

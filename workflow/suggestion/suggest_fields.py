@@ -14,7 +14,9 @@ from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
+from workflow.suggestion.array_ledger import Proposal
 from workflow.suggestion.inventory import Inventory, readable_iterations
+from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import pairing_settings, takes_interval
 from workflow.windows.period import INTERVAL
 
@@ -62,12 +64,10 @@ transforms:                 # meshes in this source: {meshes}
   count: 1
   chain:
     - {{use: "transforms.fields:Assemble"}}   # one sample of the whole domain per output
-    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{interval}
+    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{parameters}
 
 """
-INTERVAL_STAGE = (
-    f'\n    - {{use: "transforms.fields:Parameters", names: [{INTERVAL}], append_to: input}}'
-)
+PARAMETERS = '\n    - {{use: "transforms.fields:Parameters", names: {}, append_to: input}}'
 MODEL = """\
     network: {{use: "learners.unet:UNet", channels: {channels}, dimensions: {dimensions}{extra}}}
     predict_change: true
@@ -75,7 +75,7 @@ MODEL = """\
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
 
 
-def suggest_field_config(source: Inventory) -> str:
+def suggest_field_config(source: Inventory) -> Proposal:
     """Return YAML that trains a U-Net on the meshes that share the source's main grid.
 
     Raises:
@@ -94,8 +94,9 @@ def suggest_field_config(source: Inventory) -> str:
             "next output needs at least two."
         )
     options = {"given": [*static], **pairing_settings(source, [*channels], unroll=True)}
-    extra = sum(static.values()) + takes_interval(options)
-    return TEMPLATE.format(
+    parameters = source.varying_parameters + [INTERVAL] * takes_interval(options)
+    extra = sum(static.values()) + len(parameters)
+    text = TEMPLATE.format(
         contact=json.dumps(str(source.path).replace("$", "$$"), ensure_ascii=False),
         follow=json.dumps(not source.recording.finished),
         meshes=json.dumps(sorted(source.meshes))[1:-1],
@@ -104,13 +105,24 @@ def suggest_field_config(source: Inventory) -> str:
             f", {key}: {json.dumps(v, ensure_ascii=False)}" for key, v in options.items() if v
         ),
         extra=f", extra_channels: {extra}" if extra else "",
-        interval=INTERVAL_STAGE if takes_interval(options) else "",
+        parameters=PARAMETERS.format(flow(parameters)) if parameters else "",
         **replay_settings(grid, sum(channels.values()), min(8, max(2, len(numbers) // 2))),
         channels=sum(channels.values()),
         dimensions=len(grid),
         lr=UNET_LR,
         after_end=STEPS,
     )
+    reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
+    return Proposal(text, reasons | dict.fromkeys(source.species, "the species is empty"))
+
+
+def _why_unused(source: Inventory, mesh: str, predicted: Sequence[str]) -> str:
+    if REFINED.search(mesh):
+        return "a refined level"
+    count, outputs = (len(source.stamps_with(own)) for own in ([mesh, *predicted], predicted))
+    if count < outputs:
+        return f"in only {count} of {outputs} outputs"
+    return f"not on the grid of {predicted[0]}"
 
 
 def replay_settings(grid: Sequence[int], channels: int, batch_size: int) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from workflow.config.yaml import load_yaml
 from workflow.contract.comparison import is_same_direction
 from workflow.errors import BillowError, ConfigError
 from workflow.ingest.local.detectors import Detectors, recorded_detectors
+from workflow.suggestion.array_ledger import Proposal, account, beside_particles, ledger_text
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.readers import LIMIT, choose_readers
 
@@ -143,7 +144,7 @@ def suggest_inversion_config(
     example_steps = recipe["limits"]["steps_after_end"]
 
     finished = particles.recording.finished and radiation.recording.finished
-    return TEMPLATE.format(
+    text = TEMPLATE.format(
         period=_period(common),
         dump=_period(radiation.iterations),
         selection="species_all" if species == emitter else species,
@@ -165,6 +166,11 @@ def suggest_inversion_config(
         example=EXAMPLE,
         steps=min(example_steps, STEPS_PER_SAMPLE * samples),
         example_steps=example_steps,
+    )
+    reasons = dict.fromkeys(radiation.meshes, f"the spectra are those of {PER_RANK}")
+    proposal = Proposal(text, reasons | beside_particles(particles, species))
+    return text + "".join(
+        ledger_text(one, account(one, proposal)) for one in (particles, radiation)
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import re
 import warnings
 from contextlib import closing, suppress
 from itertools import filterfalse, islice
@@ -24,7 +25,8 @@ from workflow.utils.install import install_command
 
 MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")
-VTK_VALUES = ("point_data/", "cell_data/")  # see `workflow.streams.vtk.arrays`
+# See `workflow.streams.vtk.arrays`. The name of a CGNS base may come first.
+VTK_ARRAY = re.compile(r"([^/]+/)?(point|cell)_data/")
 EXTRAS = {"cfgrib": "grib", "pyvista": "vtk"}  # by package; otherwise "arrays"
 
 
@@ -52,7 +54,7 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
 def open_with_xarray(path: Path) -> FileStore:
     with warnings.catch_warnings(action="ignore"):  # about future defaults
         if (engine := xarray_engine(path)) == "cfgrib":
-            from workflow.streams.layouts.grib_store import GribStore
+            from workflow.streams.layouts.grib.store import GribStore
 
             return GribStore(path)
         import xarray
@@ -69,7 +71,8 @@ def missing_package(path: Path, package: str) -> ConfigError:
 
 def needs_vtk(path: Path, engine: str, layout: SourceLayout) -> bool:
     """Return whether VTK reads a source. A layout may also name the raw arrays of a container."""
-    names_values = any(spec.array.startswith(VTK_VALUES) for spec in layout.arrays())
+    names_values = any(VTK_ARRAY.match(spec.array) for spec in layout.arrays())
+    names_values |= any(spec.array.startswith("field_data/") for spec in layout.parameters.values())
     return engine == "vtk" or (names_values and path.suffix in (*VTK_CONTAINERS, ".hdf"))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from workflow.abilities.transform_abilities import supports
-from workflow.errors import DataError
+from workflow.errors import INIT_ADVICE, DataError
 from workflow.plugins import suggest_name
 from workflow.streams.files.names import natural_order
 from workflow.streams.layouts.decoding import Decoder, coordinate_decoder
@@ -194,7 +194,7 @@ class Outputs:
         """Return the error for an absent array that the layout names under `key`."""
         there = [other for other in list(self.store.names())[:200] if self.store.info(other)]
         hint = suggest_name(name, there) if there else " It has no arrays."
-        return DataError(f"source.layout.{key}: the data has no '{name}'.{hint}")
+        return DataError(f"source.layout.{key}: the data has no '{name}'.{hint} {INIT_ADVICE}")
 
 
 class Output:
@@ -277,7 +277,10 @@ class Output:
             if (values := self.small(spec.array)) is None:
                 continue
             if spec.axes:
-                index = tuple(self.index[axis] for axis in spec.axes)
+                index = tuple(
+                    spec.components[0] if axis == "component" else self.index[axis]
+                    for axis in spec.axes
+                )
                 if len(index) != values.ndim or np.greater_equal(index, values.shape).any():
                     raise DataError(
                         f"source.layout.parameters.{key}: '{spec.array}' has the shape "

@@ -155,7 +155,10 @@ class SourceLayout(_Section):
         if not self.fields and not self.points:
             raise ValueError("declare 'fields' or 'points'")
         _check_axes(self.fields, "a field", needs=AXES, refuses=("point",))
-        _check_axes(self.parameters, "a parameter", refuses=(*AXES, "point", "component"))
+        _check_axes(self.parameters, "a parameter", refuses=(*AXES, "point"))
+        for name, spec in self.parameters.items():
+            if "component" in spec.axes and len(spec.components) != 1:
+                raise ValueError(f"'{name}' is a parameter, so its 'components' need one index")
         names = [*self.fields, *self.points, *(name + EDGES for name in self.points)]
         for name in names:
             if not name or "/" in name or name in OFF_GRID:

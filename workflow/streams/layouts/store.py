@@ -17,6 +17,7 @@ from workflow.streams.openpmd.step import Span, StreamWarnings
 from workflow.types import Array
 
 NUMERIC = "biufc"  # kinds of dtype
+NOT_NUMERIC = "not an array of numbers"  # why a store does not offer an array
 BLOCK_BYTES = 2**26  # largest block that is read ahead
 CACHE_BYTES = 2**28  # of all such blocks
 

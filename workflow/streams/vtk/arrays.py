@@ -19,12 +19,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
+from itertools import product
 from typing import Any
 
 import numpy as np
 import pyvista
 
 from workflow.errors import DataError
+from workflow.streams.layouts.store import NOT_NUMERIC
 from workflow.streams.openpmd.schema import AXES
 from workflow.streams.vtk import graphs
 from workflow.streams.vtk.blocks import (
@@ -51,19 +53,23 @@ class DatasetArrays:
         file: Has the output.
         time: One of its times.
         cache: Pass the same dict for all outputs of a source.
+        base: One of the file's `bases`; by default the first.
 
     Raises:
         DataError: The dataset is empty.
     """
 
-    def __init__(self, file: VtkFile, time: float | None, cache: GraphCache) -> None:
-        dataset, time = file.read(time)
+    def __init__(
+        self, file: VtkFile, time: float | None, cache: GraphCache, base: str = ""
+    ) -> None:
+        self._unread = partial(file.unread, time, base)
+        dataset, time = file.read(time, base)
         self._leaves = list(leaves(dataset))
         if not self._leaves:
             raise DataError("it has no points")
         self._cache = cache
         self._vectors = _grid_vectors(self._leaves[0][1]) if len(self._leaves) == 1 else None
-        fields = numeric_arrays(self._leaves[0][1].field_data)
+        fields = _field_data(dataset, self._leaves) | file.numbers()
         self._arrays = {f"field_data/{name}": array for name, array in fields.items()}
         self._arrays |= {} if time is None else {"time": np.array(time)}
         self._makers: dict[str, Callable[[], Array]] = {}
@@ -87,10 +93,33 @@ class DatasetArrays:
         names = (name for _, leaf in self._leaves for name in numeric_arrays(getattr(leaf, data)))
         return [f"{data}/{name}" for name in dict.fromkeys(names)]
 
-    def numbers(self) -> list[str]:
-        """Return the names of the field data that are single real numbers."""
-        arrays = ((n, a) for n, a in self._arrays.items() if n.startswith("field_data/"))
-        return [name for name, array in arrays if array.size == 1]
+    def field_names(self) -> list[str]:
+        """Return the names of the field data."""
+        return [name for name in self._arrays if name.startswith("field_data/")]
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of the file's arrays, with the rows of all blocks."""
+        found = {name: self._arrays[name].squeeze().shape for name in self.field_names()}
+        for (_, leaf), data in product(self._leaves, DATA.values()):
+            for name, array in numeric_arrays(getattr(leaf, data)).items():
+                rows = found.get(f"{data}/{name}", (0,))[0]
+                found[f"{data}/{name}"] = rows + len(array), *array.shape[1:]
+        return found
+
+    def unread(self) -> dict[str, str]:
+        """Return why the file's other arrays are not offered."""
+        shapes = self.shapes()
+        reasons = self._unread(shapes)
+        for (_, leaf), data in product(self._leaves, [*DATA.values(), "field_data"]):
+            names = {f"{data}/{name}" for name in getattr(leaf, data)}
+            reasons |= dict.fromkeys(names - shapes.keys(), NOT_NUMERIC)
+        return reasons
+
+    def rank(self) -> tuple[bool, int, int]:
+        """Return whether the mesh has values, its dimension and its points, to compare bases."""
+        dimension = max(block.dimension for block in self._parts)
+        points = sum(len(block.points) for block in self._parts)
+        return any(map(self.values_at, DATA)), dimension, points
 
     def patches_at(self, place: str) -> list[str]:
         """Return the names of the arrays that mark the boundary patches of a graph."""
@@ -176,6 +205,16 @@ class DatasetArrays:
         return pyvista.MultiBlock(parts).combine() if parts[1:] else parts[0]
 
 
+def _field_data(dataset: Any, blocks: Sequence[tuple[str, Any]]) -> dict[str, Array]:
+    """Return the field data of all blocks. Other values of a known name get their block's."""
+    found: dict[str, Array] = {}
+    for i, (block, leaf) in enumerate([*blocks, ("all", dataset)]):
+        for name, array in numeric_arrays(getattr(leaf, "field_data", {})).items():
+            if not np.array_equal(found.setdefault(name, array), array, equal_nan=True):
+                found[f"{block or i}/{name}"] = array
+    return found
+
+
 def _duplicates(read_ids: Callable[[], Array]) -> Array:
     ids = read_ids()
     is_later = np.ones(len(ids), np.uint8)
@@ -207,5 +246,5 @@ def _grid_vectors(dataset: Any) -> Sequence[Array] | None:
         return None
     points = np.asarray(dataset.points).reshape(*dataset.dimensions[::-1], 3)
     vectors = [points[0, 0, :, 0], points[0, :, 0, 1], points[:, 0, 0, 2]]
-    product = np.stack(np.meshgrid(*vectors[::-1], indexing="ij")[::-1], axis=-1)
-    return vectors if np.array_equal(points, product) else None
+    lattice = np.stack(np.meshgrid(*vectors[::-1], indexing="ij")[::-1], axis=-1)
+    return vectors if np.array_equal(points, lattice) else None

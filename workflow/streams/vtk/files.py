@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -18,8 +18,11 @@ from vtkmodules.vtkCommonExecutionModel import vtkStreamingDemandDrivenPipeline
 from vtkmodules.vtkIOLegacy import vtkDataSetReader
 
 from workflow.errors import DataError
+from workflow.plugins import parse_number
 from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.vtk.blocks import GHOSTS, leaves, numeric_arrays
+from workflow.streams.vtk.cgns import CgnsTree
+from workflow.types import Array
 
 TIME_FIELDS = ("TimeValue", "TIME", "Time", "time")
 SURPLUS = "987654321"
@@ -35,6 +38,7 @@ class VtkFile:
         times: The time of each, in increasing order; [None] if the reader lists none.
         decomposed: Whether an OpenFOAM case is read rank by rank, which orders its cells
             differently. Unless that is given, the form with more times is used.
+        bases: Those of a CGNS file that have a mesh.
     """
 
     def __init__(self, path: Path, decomposed: bool | None = None) -> None:
@@ -47,6 +51,30 @@ class VtkFile:
         with _checked():
             self._reader = _open_case(path, case, self.decomposed) if case else _open(path)
             self.times: list[float | None] = [*self._listed_times()] or [None]
+            is_cgns = isinstance(self._reader, pyvista.CGNSReader)
+            self._tree = CgnsTree(path) if is_cgns else None
+        self.bases: list[str] = []
+        if self._tree:
+            names = self._reader.base_array_names
+            self.bases = [name for name in names if name not in self._tree.without_zones]
+
+    def numbers(self) -> dict[str, Array]:
+        """Return the single numbers that VTK's reader omits."""
+        return self._tree.numbers if self._tree else {}
+
+    def unread(self, time: float | None, base: str, found: Collection[str]) -> dict[str, str]:
+        """Return why arrays are not among those that were `found` in a result of `read`."""
+        if self._tree:
+            return self._tree.unread(base or self.bases[0], found, len(self.times))
+        if isinstance(self._reader, pyvista.ExodusIIReader):
+            of_sets = self._reader.node_sets.array_names
+            reasons = dict.fromkeys(of_sets, "only on a node set")
+            return reasons | dict.fromkeys(self._reader.global_array_names, "a global variable")
+        if case := openfoam_case(self.path):
+            known = {name.partition("/")[2] for name in found}
+            names = _fields_of_case(case / "processor0" if self.decomposed else case, time)
+            return dict.fromkeys(names - known, "not a field on the cells or points")
+        return {}
 
     def _listed_times(self) -> list[float]:
         if isinstance(self._reader, pyvista.TimeReader):
@@ -66,15 +94,21 @@ class VtkFile:
         is_index = isinstance(self._reader, pyvista.PVDReader)
         return [one.path for one in self._reader.datasets if one.time == time] if is_index else []
 
-    def read(self, time: float | None) -> tuple[Any, float | None]:
+    def read(self, time: float | None, base: str = "") -> tuple[Any, float | None]:
         """Return the dataset of one of the `times`, and its time if the file states one."""
         reader = self._reader
         with _checked():
+            if self.bases:
+                reader.disable_all_bases()
+                reader.reader.SetBaseArrayStatus(base or self.bases[0], 1)
+                reader.reader.Modified()
             if time is not None and isinstance(reader, pyvista.TimeReader):
                 reader.set_active_time_value(time)
             elif len(self.times) > 1:
                 reader.reader.UpdateTimeStep(time)
             dataset = reader.read()
+            if self.bases[1:]:
+                dataset = dataset.copy()  # the reader reuses its output for the next base
             if self.path.suffix == ".vtk" and _is_cut_short(self.path):
                 raise DataError("it is truncated")
             files = [self.path.parent / name for name in self._files_at(time)] or [self.path]
@@ -126,6 +160,17 @@ def _open_case(path: Path, case: Path, decomposed: bool) -> Any:
         else:
             reader.enable_patch_array(name)
     return reader
+
+
+def _fields_of_case(case: Path, time: float | None) -> set[str]:
+    """Return the names of the files of a time, such as "phi" or "lagrangian/cloud/d"."""
+    names: set[str] = set()
+    for folder in case.glob("[0-9]*"):
+        if parse_number(folder.name) == time:
+            files = (file.relative_to(folder) for file in folder.rglob("*") if file.is_file())
+            own = (file for file in files if file.parts[0] not in ("uniform", "polyMesh"))
+            names.update(str(file).removesuffix(".gz") for file in own)
+    return names
 
 
 def _count_times(folder: Path) -> int:

@@ -116,8 +116,11 @@ def _has_values(block: Block) -> bool:
 def _by_name(blocks: Sequence[Block], marks: dict[int, Array]) -> dict[str, Array]:
     """Unite the parts of each patch, and leave out those that mark no node."""
     found: dict[str, Array] = {}
+    owners: dict[str, str] = {}
     for i, is_marked in marks.items():
         name = re.sub(r"\W+", "_", blocks[i].name).strip("_") or f"block{i}"
+        while owners.setdefault(name, blocks[i].name) != blocks[i].name:  # as of x+ and x-
+            name += "_"
         found[name] = found.get(name, False) | is_marked
     return {name: is_marked for name, is_marked in found.items() if is_marked.any()}
 

@@ -7,7 +7,7 @@ import itertools
 import os
 import threading
 from collections.abc import Collection
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from workflow.streams.layouts.store import ArrayInfo, FileStore
 from workflow.types import Array
 
 CALL_S = 600.0
+OF_MESH = ("points/", "cells/", "point_data/", "cell_data/")  # begin the names of a mesh's arrays
 
 _alive: WeakValueDictionary[int, Remote] = WeakValueDictionary()
 _keys = itertools.count()
@@ -110,22 +111,55 @@ class RemoteFile(Remote):
         self.path = path
         self.times: list[float | None] = self.ask("times")
         self.decomposed: bool = self.ask("decomposed")
+        self.bases: list[str] = self.ask("bases")
 
 
 class VtkStore(FileStore):
-    """The arrays of one output; see `workflow.streams.vtk.arrays.DatasetArrays`."""
+    """The arrays of one output; see `workflow.streams.vtk.arrays.DatasetArrays`.
 
-    def __init__(self, file: RemoteFile, time: float | None, graphs: Remote) -> None:
+    The arrays of a CGNS file are those of its first base, unless their name begins with another.
+    """
+
+    def __init__(
+        self, file: RemoteFile, time: float | None, graphs: Remote, base: str = ""
+    ) -> None:
         super().__init__()
         where = file.ask("name_of", time)
-        self.ask = Remote(where, f"{__package__}.arrays:DatasetArrays", file, time, graphs).ask
+        factory = f"{__package__}.arrays:DatasetArrays"
+        self.ask = Remote(where, factory, file, time, graphs, base).ask
+        self.bases = [] if base else file.bases
+        self._open_base = cache(partial(VtkStore, file, time, graphs))
         self._arrays: dict[str, Any] = {"time": self.ask("array", "time")}  # reads the file now
 
     def array(self, name: str) -> Array | None:
         """Return a whole array, or None if there is none of this name."""
         if name not in self._arrays:
-            self._arrays[name] = self.ask("array", name)
+            store, own = self.locate(name)
+            self._arrays[name] = store.ask("array", own)
         return None if self._arrays[name] is None else np.asarray(self._arrays[name])
+
+    def of_base(self, base: str) -> VtkStore:
+        """Return the arrays of one of the `bases`, or these for ""."""
+        return self._open_base(base) if base else self
+
+    def locate(self, name: str) -> tuple[VtkStore, str]:
+        """Return the store of an array's base, and its name there."""
+        base, _, rest = name.partition("/")
+        return (self.of_base(base), rest) if base in self.bases else (self, name)
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shape of each array that the file itself has, in any of its blocks."""
+        found: dict[str, tuple[int, ...]] = self.ask("shapes")
+        for base in self.bases[1:]:
+            for name, shape in self.of_base(base).shapes().items():
+                if name.startswith(OF_MESH):
+                    found[f"{base}/{name}"] = shape
+        return found
+
+    def unread(self) -> dict[str, str]:
+        """Return why the file's other arrays are not offered."""
+        stores = map(self.of_base, ["", *self.bases[1:]])
+        return {name: why for store in stores for name, why in store.ask("unread").items()}
 
     def names(self) -> Collection[str]:
         return list(self.ask("names"))

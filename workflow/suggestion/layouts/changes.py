@@ -36,6 +36,8 @@ class Changes:
         shapes: The shape of each component of each record.
         valid: The records that have a valid value in any output that was compared.
         parameters: The values of each parameter.
+        given: The number of outputs that have each parameter.
+        drifting: The parameters that differ between two outputs of one trajectory.
         complex: The records of complex numbers.
     """
 
@@ -45,6 +47,8 @@ class Changes:
     shapes: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
     valid: set[str] = field(default_factory=set)
     parameters: dict[str, set[float]] = field(default_factory=dict)
+    given: Counter[str] = field(default_factory=Counter)
+    drifting: set[str] = field(default_factory=set)
     complex: set[str] = field(default_factory=set)
 
     def channels(self, records: Iterable[str]) -> int:
@@ -69,6 +73,7 @@ def find_changes(path: Path, engine: str, layout: SourceLayout) -> Changes:
 
 def _compare(iterations: Iterable[Iteration]) -> Changes:
     found, digests = Changes(), dict[tuple[int | None, str], str]()
+    first_values: dict[tuple[int | None, str], float] = {}
     for iteration in iterations:
         member = iteration.member.index if iteration.member else None
         ordinal, contents = found.outputs[member], iteration.contents
@@ -76,6 +81,9 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
         found.offered.update(iteration.offers())
         for name, value in iteration.parameters.items():
             found.parameters.setdefault(name, set()).add(value)
+            found.given[name] += 1
+            if first_values.setdefault((member, name), value) != value:
+                found.drifting.add(name)
         due = (member or 0) < MEMBERS and (ordinal < EVERY_OUTPUT or ordinal.bit_count() == 1)
         for record, components in contents.records.items():
             found.shapes.setdefault(record, [contents.shape(c) for c in components])

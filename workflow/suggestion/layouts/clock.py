@@ -10,22 +10,17 @@ from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layouts.fields import uniform_spacing
 from workflow.streams.layouts.times import is_date, reference_s, unit_s
-from workflow.suggestion.layouts.draft import Draft, declare
+from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import (
-    BOOKKEEPING,
     OF_OUTPUTS,
     OF_TRAJECTORIES,
-    SIZES,
     STEP,
     STEP_SIZE,
     TEMPERATURE,
     TIME,
 )
 from workflow.types import Array
-
-MAX_SETTINGS = 16  # more numeric attributes are the options of a code, not parameters
-NO_PARAMETERS = BOOKKEEPING, SIZES, STEP, TIME
 
 
 def is_time(name: str, entry: Entry) -> bool:
@@ -218,7 +213,10 @@ def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
     vector = next(iter(time_vectors(survey).values()), None)
     main = max(templates, key=lambda name: survey.arrays[name].size)
     largest = survey.arrays[main]
-    if any(NUMBER in name for name in time_scalars(survey).values()) or timed == "time":
+    scalars = [name for name in time_scalars(survey).values() if NUMBER in name]
+    if vector:  # beside it, a number such as T is a parameter
+        scalars = [name for name in scalars if not TEMPERATURE.fullmatch(base_name(name))]
+    if scalars or timed == "time":
         return timed
     if vector and NUMBER not in vector and survey.arrays[vector].size == len(survey.numbers):
         return timed
@@ -248,22 +246,3 @@ def are_trajectories(survey: Survey, time: str) -> bool | None:
     if len(starts) < 2:
         return None if len(survey.listings) > 1 else False
     return len(set(starts)) == 1 and len(units) == 1
-
-
-def add_parameters(survey: Survey, draft: Draft, *, separate: bool) -> None:
-    """Declare the scalars that stay the same; they may differ among `separate` trajectories."""
-    clock = {draft.keys.get("step"), draft.keys.get("time")}
-    own = [n for n in survey.attributes if n.rpartition("/")[0] not in survey.arrays]
-    if not separate and sum(survey.listings[0].number(n) is not None for n in own) > MAX_SETTINGS:
-        own = []
-    containers = survey.referenced("grid_mapping")
-    for name in [*survey.arrays, *own]:
-        values = {v for listing in survey.listings if (v := listing.number(name)) is not None}
-        key = base_name(name)
-        if name in clock or not values or any(p.fullmatch(key) for p in NO_PARAMETERS):
-            continue
-        entry = survey.arrays.get(name)
-        if entry and (entry.size > 1 or name in containers or np.isnan(entry.decoded).any()):
-            continue
-        if np.isfinite(list(values)).all() and (len(values) == 1 or separate):
-            declare(draft.section("parameters"), name, [])

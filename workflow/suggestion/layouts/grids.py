@@ -19,7 +19,7 @@ from workflow.suggestion.layouts.axes import (
     roughness,
 )
 from workflow.suggestion.layouts.clock import is_time
-from workflow.suggestion.layouts.draft import Draft, declare
+from workflow.suggestion.layouts.draft import BY_NAME, COORDINATE, Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import BOOKKEEPING, INPUTS, STEP
 
@@ -33,18 +33,20 @@ def candidates(survey: Survey, draft: Draft) -> dict[str, Entry]:
     bounds = survey.referenced("bounds", "climatology")
     for name, entry in arrays.items():
         per_rank = len(entry.spans) > 1 and len(entry.spans) == entry.shape[0] if entry.shape else 0
-        if entry.size <= 1:
+        if not entry.size:
+            draft.reasons[name] = "empty"
+        elif entry.size == 1:
             draft.reasons[name] = "a single number"
         elif name in bounds:
             draft.reasons[name] = "the bounds of a coordinate"
         elif BOOKKEEPING.fullmatch(base_name(name)):
-            draft.reasons[name] = "bookkeeping, by its name"
+            draft.reasons[name] = BY_NAME
         elif per_rank and entry.size <= FEW * len(entry.spans):
             draft.reasons[name] = "one row per rank"
-        elif entry.is_vector and (
-            name in scales or is_time(name, entry) or STEP.fullmatch(base_name(name))
-        ):
-            draft.reasons[name] = "a coordinate"
+        elif entry.is_vector and name in scales:
+            draft.reasons[name] = COORDINATE
+        elif entry.is_vector and (is_time(name, entry) or STEP.fullmatch(base_name(name))):
+            draft.reasons[name] = "times or steps that the layout does not need"
         else:
             found[name] = entry
     return found
@@ -89,13 +91,10 @@ def add_fields(
         if entry.info.local:
             draft.reasons[name] = "a local array, whose place in the grid is unknown"
         elif name in vectors and name != main:
-            draft.reasons[name] = "a coordinate"
-        elif found and _has_other_times(survey, entry, arrays[main]):
+            draft.reasons[name] = COORDINATE
+        elif found and has_other_times(survey, entry, arrays[main]):
             draft.reasons[name] = f"written at other times than {main}"
         elif not found:
-            per_member = entry.shape == (lengths.get("trajectory"),)
-            if per_member and named_roles(entry, survey.arrays)[0] in ("", "trajectory"):
-                declare(draft.section("parameters"), name, ["trajectory"])
             draft.reasons[name] = f"not on the grid of {main.replace(NUMBER, 'N')}"
         else:
             integer = entry.info.dtype.kind in "biu" and "scale_factor" not in entry.attributes
@@ -119,7 +118,8 @@ def _is_input(survey: Survey, name: str) -> bool:
     return is_single and bool(INPUTS.fullmatch(base_name(name)))
 
 
-def _has_other_times(survey: Survey, entry: Entry, main: Entry) -> bool:
+def has_other_times(survey: Survey, entry: Entry, main: Entry) -> bool:
+    """Return whether two arrays have times, and these differ."""
     arrays = survey.arrays
     scales = (name for name in (*entry.info.scales, *main.info.scales) if name in arrays)
     times = [arrays[n].values for n in scales if named_roles(arrays[n], arrays) == ["time"]]

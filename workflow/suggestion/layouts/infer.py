@@ -1,13 +1,12 @@
-"""Infer the layout of a source, and account for every array in it."""
+"""Infer the layout of a source, and say why it leaves out arrays."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from pydantic import ValidationError
@@ -24,9 +23,10 @@ from workflow.suggestion.layouts.changes import Changes, find_changes
 from workflow.suggestion.layouts.conventions import CONVENTIONS
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.levels import separate_levels
-from workflow.suggestion.layouts.listing import NUMBER, Survey, take_survey
+from workflow.suggestion.layouts.listing import NUMBER, Survey, base_name, take_survey
 from workflow.suggestion.layouts.meshes import refuse_other_mesh, refuse_xdmf_mesh
-from workflow.suggestion.layouts.names import PARTS
+from workflow.suggestion.layouts.names import PARTS, TEMPERATURE
+from workflow.suggestion.layouts.parameters import add_parameters, confirm_parameters
 from workflow.suggestion.layouts.vtk import prefers_vtk, vtk_draft
 
 OF_FLUENT = re.compile(r"results/[^/]+/phase-|meshes/[^/]+/(nodes/coords|faces/c0)/")
@@ -37,6 +37,8 @@ class InferredLayout:
     """A layout, the assumptions behind it, and why each unused array was left out.
 
     Attributes:
+        left_out: By the array's name, in which N stands for the number of a numbered group.
+        numbered: The names of the arrays in such groups, with `NUMBER`.
         time_resolution_s: The precision of the stored times, or 0.
         adaptive: The solver records the size of its steps, as those do that adapt it.
         prescribed: For `transforms.graph:Graph`.
@@ -47,6 +49,7 @@ class InferredLayout:
     notes: list[str]
     left_out: dict[str, str]
     changes: Changes
+    numbered: list[str] = field(default_factory=list)
     time_resolution_s: float = 0.0
     adaptive: bool = False
     prescribed: dict[str, list[str]] = field(default_factory=dict)
@@ -85,9 +88,12 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     layout = _validated(draft, path)
     if survey.series and layout.has_axis("time") and "files" not in draft.keys:
         _decide_files(survey, draft, layout)
-    if not layout.points and not draft.keys.get("parameters"):
-        separate = draft.placeholder == "trajectory" or "files" in draft.keys
-        clock.add_parameters(survey, draft, separate=separate)
+    are_designs = draft.keys.get("files") == "trajectories" and not survey.steps
+    time = draft.keys.get("time", "")
+    is_scalar = survey.listings[0].number(time) is not None and NUMBER not in time
+    if are_designs and is_scalar and TEMPERATURE.fullmatch(base_name(time)):
+        del draft.keys["time"]
+    add_parameters(survey, draft, layout)
     if (times := survey.arrays.get(draft.keys.get("time", ""))) and decreases(times.decoded):
         draft.notes.append("the time decreases, and the model predicts the next stored output")
     clock.replace_coarse_time(survey, draft)
@@ -97,31 +103,30 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
             "the data has no time, so the files are read in the order of their names. If each is "
             f"a steady design of its own, use --axes trajectory,{own}"
         )
-    shapes = {name: entry.shape for name, entry in survey.arrays.items()}
+    plain = Draft()  # has the reasons that hold in any convention
+    grids.candidates(survey, plain)
+    draft.reasons = plain.reasons | draft.reasons
     return replace(
-        _completed(path, engine, draft, shapes),
+        _completed(path, engine, draft, survey.arrays),
         time_resolution_s=clock.resolution_s(survey, draft.keys.get("time", "")),
         adaptive=clock.records_step_size(survey, draft),
     )
 
 
-def _completed(
-    path: Path, engine: str, draft: Draft, shapes: Mapping[str, tuple[int, ...]]
-) -> InferredLayout:
-    """Read the source to find its static records, and list the unused arrays among `shapes`."""
+def _completed(path: Path, engine: str, draft: Draft, names: Collection[str]) -> InferredLayout:
+    """Read the source to find its static records, and list the unused arrays among `names`."""
     changes = find_changes(path, engine, _validated(draft, path))
     _mark_static(draft, changes)
-    used = set(_texts(draft.keys))
-    left_out = {
-        name.replace(NUMBER, "N"): f"{shape}, {draft.reasons.get(name, 'not needed')}"
-        for name, shape in shapes.items()
-        if name not in used
-    }
+    confirm_parameters(draft, changes)
+    used = draft.arrays()
+    reasons = dict.fromkeys(names, "not read in this kind of file") | draft.reasons
+    left_out = {name.replace(NUMBER, "N"): why for name, why in reasons.items() if name not in used}
     return InferredLayout(
         layout=_validated(draft, path),
         notes=draft.notes,
         left_out=left_out,
         changes=changes,
+        numbered=[name for name in names if NUMBER in name],
         prescribed=draft.prescribed,
         targets=draft.targets,
         cases=draft.cases,
@@ -167,7 +172,7 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
         refuse_xdmf_mesh(survey)
         grids.add_fields(survey, draft, arrays, main, chosen)
         if axes is None:
-            separate_levels(survey, draft)
+            separate_levels(survey, draft, arrays, main)
     lengths = dict(zip(chosen, survey.arrays[main].shape, strict=True))
     rows = lengths.get("trajectory"), lengths.get("time")
     for name, entry in survey.arrays.items():  # each trajectory may have its own times
@@ -258,12 +263,3 @@ def _validated(draft: Draft, path: Path) -> SourceLayout:
             f"{first['msg']}). Check --axes, or write source.layout by hand; "
             "see docs/input-formats.md."
         ) from e
-
-
-def _texts(value: Any) -> list[str]:
-    """Return the names of the arrays that a part of a layout refers to."""
-    if isinstance(value, dict):
-        return [text for key, inner in value.items() if key != "axes" for text in _texts(inner)]
-    if isinstance(value, list):
-        return [text for inner in value for text in _texts(inner)]
-    return [value] if isinstance(value, str) else []

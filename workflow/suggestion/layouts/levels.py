@@ -1,20 +1,27 @@
-"""Read the levels of an atmosphere or an ocean as channels, if one scale does not suit them all."""
+"""Read the levels of an atmosphere or an ocean as channels, if they do not form one grid."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import combinations
 
 import numpy as np
 
 from workflow.scoring.cell_weights import LEVELS
 from workflow.scoring.field_scores import levels_differ
-from workflow.suggestion.layouts.draft import Draft
+from workflow.suggestion.layouts.draft import COORDINATE, Draft, declare
+from workflow.suggestion.layouts.grids import has_other_times
 from workflow.suggestion.layouts.listing import Entry, Survey
 
 MAX_LEVELS = 256
 PRESSURES = ("Pa", "hPa", "mbar", "millibars")
 
 
-def separate_levels(survey: Survey, draft: Draft) -> None:
-    """Declare the axis z as a component of all fields, if it counts levels whose scales differ."""
+def separate_levels(survey: Survey, draft: Draft, arrays: Mapping[str, Entry], main: str) -> None:
+    """Declare the axis z as a component of all fields, if it counts levels that do not fit a grid.
+
+    That is so if their scales differ, or if some of the `arrays` are on other levels than `main`.
+    """
     fields = draft.section("fields")
     layered = {
         key: (survey.arrays[spec["array"]], spec["axes"].index("z"))
@@ -28,21 +35,60 @@ def separate_levels(survey: Survey, draft: Draft) -> None:
     if not all(np.isfinite(level).any() for values in levels.values() for level in values):
         return  # a channel needs a valid cell, which a level below the sea floor lacks
     differing = [key for key, values in levels.items() if levels_differ(values)]
-    if not differing:
+    declared = draft.arrays()
+    others = {
+        name: axes
+        for name, entry in arrays.items()
+        if name not in declared and (axes := _axes_on_other_levels(survey, draft, entry, main))
+    }
+    if others or _have_other_levels(survey, layered.values()):
+        why = f"the fields differ in their {names[0]}"
+    elif differing:
+        why = f"the scale of {differing[0]} changes along {names[0]}"
+    else:
         return
-    draft.section("coordinates").pop("z", None)
+    for name, axes in others.items():
+        declare(fields, name, axes)
+    vertical = draft.section("coordinates").pop("z", None)
     for key, spec in list(fields.items()):
         if {"x", "y"} & set(spec["axes"]):
             spec["axes"] = ["component" if axis == "z" else axis for axis in spec["axes"]]
         else:
-            draft.reasons[spec["array"]] = "the same in all columns"
+            draft.reasons[spec["array"]] = (
+                COORDINATE if spec["array"] == vertical else "the same in all columns"
+            )
             draft.notes = [note for note in draft.notes if not note.startswith(f"{spec['array']} ")]
             del fields[key]
     draft.notes = [note for note in draft.notes if not note.endswith("along z")]
     draft.notes.append(
-        f"the scale of {differing[0]} changes along {names[0]}, so each level is a channel with "
-        "its own scale and score; --axes changes that"
+        f"{why}, so each level is a channel with its own scale and score; --axes changes that"
     )
+
+
+def _axes_on_other_levels(survey: Survey, draft: Draft, entry: Entry, main: str) -> list[str]:
+    """Return the axes of an array that differs from the main one only in its levels, or []."""
+    model = survey.arrays[main]
+    axes = next(spec["axes"] for spec in draft.section("fields").values() if spec["array"] == main)
+    is_float = entry.info.dtype.kind == "f" or "scale_factor" in entry.attributes
+    if "z" not in axes or len(entry.info.dimensions) != len(axes) or not is_float:
+        return []
+    z = axes.index("z")
+
+    def beside_levels(one: Entry) -> list[tuple[str, int]]:
+        pairs = [*zip(one.info.dimensions, one.shape, strict=True)]
+        return pairs[:z] + pairs[z + 1 :]
+
+    if beside_levels(entry) != beside_levels(model) or has_other_times(survey, entry, model):
+        return []
+    are_valid = all(np.isfinite(level).any() for level in np.moveaxis(entry.decoded, z, 0))
+    return [*axes] if are_valid and _name_of_levels(survey, entry, z) else []
+
+
+def _have_other_levels(survey: Survey, layered: Iterable[tuple[Entry, int]]) -> bool:
+    """Return whether two fields share only some of their levels. Staggered ones share none."""
+    scales = {entry.info.scales[axis] for entry, axis in layered if entry.info.scales}
+    levels = [set(survey.arrays[name].values.tolist()) for name in scales & survey.arrays.keys()]
+    return any(one != other and one & other for one, other in combinations(levels, 2))
 
 
 def _name_of_levels(survey: Survey, entry: Entry, axis: int) -> str:

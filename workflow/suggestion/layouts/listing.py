@@ -129,7 +129,7 @@ def take_survey(path: Path, engine: str) -> Survey:
     series = is_series(path)
     with closing(_stores(path, engine)) as stores:
         for store in islice(stores, OUTPUTS):
-            names = _array_names(store)
+            names = [name for name in with_members(store, store.names()) if store.info(name)]
             alone = engine != "bp5" and not series
             groups = _numbered(
                 names, _without_time(store, names) if alone else (), in_series=series
@@ -165,10 +165,10 @@ def _stores(path: Path, engine: str) -> Generator[Store]:
         raise errors[0]
 
 
-def _array_names(store: Store) -> list[str]:
-    members: Any = getattr(store, "members", lambda name: [])  # of compound types
-    names = (member for name in store.names() for member in (name, *members(name)))
-    return [name for name in names if store.info(name)]
+def with_members(store: Store, names: Collection[str]) -> list[str]:
+    """Add the arrays within those datasets that have a compound type."""
+    members: Any = getattr(store, "members", lambda name: [])
+    return [member for name in names for member in (name, *members(name))]
 
 
 def _without_time(store: Store, names: Collection[str]) -> set[str]:

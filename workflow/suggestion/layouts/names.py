@@ -54,4 +54,18 @@ RECORDS = {
     "velocity": re.compile(r"v|vel|velocit(y|ies)", re.I),
     "id": re.compile(r"ids?|identifier|tag|particle_?ids?", re.I),
 }
-ONE_POSITION = re.compile(r"(?:coord_?|pos_?|\w*node_?)?([xyz])(?:_?coord|cell)?", re.I)
+ONE_POSITION = re.compile(
+    r"(?:coord_?|pos(?:ition)?_?|\w*node_?)?([xyz])(?:_?coord|cell)?|x([123])", re.I
+)
+MEMBER_NUMBER = re.compile(DIMENSIONS["trajectory"] + "|index|sim(ulation)?s?", re.I)
+PARAMETERS = re.compile(r"(.*_)?(param(eter)?s?|theta|mu|coeff?(icient)?s?|conditions)", re.I)
+OF_THE_JOB = re.compile(  # numbers that say when and how a simulation was computed
+    r"_.*|.*version.*|.*(wall|cpu|run|creation)_?time.*|timers?|timings?|elapsed.*|.*timestamp|"
+    r"(.*_)?date|created.*|n(um)?_?(procs|ranks|threads)|residuals?",
+    re.I,
+)
+ENCODING = re.compile(  # attributes that say how to read their array
+    r"_.*|GRIB_.*|scale_factor|add_offset|missing_value|valid_(min|max|range)|start_index|"
+    r"(dim|sample|time)_varying"
+)
+OF_AN_ARRAY = re.compile(ENCODING.pattern + r"|(.*_)?(min|max|mean|std|rms|norm|sum)(imum)?", re.I)

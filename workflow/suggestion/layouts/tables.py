@@ -9,7 +9,7 @@ import numpy as np
 
 from workflow.suggestion.layouts.axes import MOST, coordinate_vectors, named_roles
 from workflow.suggestion.layouts.clock import is_track
-from workflow.suggestion.layouts.draft import Draft, declare
+from workflow.suggestion.layouts.draft import BY_NAME, Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.meshes import unreadable_mesh
 from workflow.suggestion.layouts.names import (
@@ -40,6 +40,7 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
     arrays, largest = survey.arrays, survey.arrays[main]
     vectors = coordinate_vectors(arrays)
     by_axis = {(_position_axis(n), e.shape): n for n, e in arrays.items()}
+    momenta = {e.shape for n, e in arrays.items() if base_name(n).lower() in ("px", "p1", "ux")}
     rank = {
         n: (_position_axis(n) != "x", bool(OTHER_POSITION.fullmatch(base_name(n)))) for n in arrays
     }
@@ -52,6 +53,8 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
         free.sort(key=lambda i: -entry.shape[i])
         partner = by_axis.get(("y", entry.shape)) if _position_axis(name) == "x" else None
         columns = partner and len(free) == 1 and not {name, partner} <= vectors.keys()
+        if _position_axis(name) == "x" and len(free) == 1 and name not in vectors:
+            columns = columns or entry.shape in momenta  # of a 1-D simulation
         stacked = POSITION.fullmatch(key) and len(free) == 2 and entry.shape[free[1]] in (2, 3)
         if (columns or stacked) and entry.info.dtype.kind == "f":
             count = entry.shape[free[0]]
@@ -69,7 +72,9 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
 def _position_axis(name: str) -> str:
     """Return the axis if an array is named like one component of a position, otherwise ""."""
     match = ONE_POSITION.fullmatch(base_name(name))
-    return match[1].lower() if match else ""
+    if match is None:
+        return ""
+    return match[1].lower() if match[1] else "xyz"[int(match[2]) - 1]
 
 
 def add_table(survey: Survey, draft: Draft, first: str, axes: Sequence[str]) -> None:
@@ -102,7 +107,9 @@ def add_table(survey: Survey, draft: Draft, first: str, axes: Sequence[str]) -> 
             cells and entry.info.dtype.kind in "iu"
         )
         if is_label and (cells or record != "id"):
-            draft.reasons[name] = "bookkeeping"
+            draft.reasons[name] = "integers that label the points"
+            if BOOKKEEPING.fullmatch(base_name(name)):
+                draft.reasons[name] = BY_NAME
             continue
         unnumbered = bool(survey.numbers) and NUMBER not in name
         declare(records, name, own, record, static=unnumbered or "time" in leading.keys() - own)

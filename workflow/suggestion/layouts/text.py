@@ -11,19 +11,14 @@ from workflow.errors import sanitise_text
 from workflow.suggestion.layouts.infer import InferredLayout
 
 PLAIN = re.compile(r"(?!(true|false|yes|no|on|off|null)$)[a-z_][\w/.-]*", re.I | re.A)
-MAX_LISTED = 40  # arrays that were left out
 
 
 def layout_lines(inferred: InferredLayout) -> Iterator[str]:
-    """Yield the key `layout`, followed by comments on what was assumed and left out."""
+    """Yield the key `layout`, followed by comments on what was assumed."""
     yield "layout:"
     yield from _block(inferred.layout.model_dump(mode="json", exclude_defaults=True), "  ")
-    comments = [f"Check: {note}." for note in inferred.notes]
-    comments += [f"Left out: {name} {why}" for name, why in inferred.left_out.items()][:MAX_LISTED]
-    if len(inferred.left_out) > MAX_LISTED:
-        comments.append(f"Left out: {len(inferred.left_out) - MAX_LISTED} more arrays")
-    for comment in comments:
-        yield f"  # {' '.join(sanitise_text(comment).split())}"
+    for note in inferred.notes:
+        yield f"  # Check: {' '.join(sanitise_text(note).split())}."
 
 
 def _block(values: Mapping[str, Any], indent: str) -> Iterator[str]:

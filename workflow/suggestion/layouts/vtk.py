@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -17,10 +17,13 @@ from workflow.streams.files.libraries import VTK_CONTAINERS, openfoam_case
 from workflow.streams.files.queue import existing_files
 from workflow.streams.layouts.fields import uniform_spacing
 from workflow.streams.readers.vtk import in_order
-from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
-from workflow.suggestion.layouts.draft import Draft, declare
+from workflow.streams.vtk.remote import OF_MESH, RemoteFile, VtkStore, graph_cache
+from workflow.suggestion.layouts.draft import BY_NAME, CONSTANT, COORDINATE, Draft, declare
+from workflow.suggestion.layouts.names import PARAMETERS
+from workflow.suggestion.layouts.parameters import DRIFTING, MAX_COLUMNS, is_label
 from workflow.types import Array
 from workflow.utils.commands import billow_command
+from workflow.windows.steps import INPUT
 
 T = TypeVar("T")
 SAMPLED = 6  # outputs from the first to the last
@@ -45,10 +48,8 @@ def prefers_vtk(path: Path, engine: str) -> bool:
     return path.suffix in VTK_CONTAINERS and importlib.util.find_spec("pyvista") is not None
 
 
-def vtk_draft(
-    path: Path, engine: str, files: str | None = None
-) -> tuple[Draft, dict[str, tuple[int, ...]]]:
-    """Return a layout, and the shapes of the file's arrays. `files` is the user's `--axes`.
+def vtk_draft(path: Path, engine: str, files: str | None = None) -> tuple[Draft, list[str]]:
+    """Return a layout, and the names of the file's arrays. `files` is the user's `--axes`.
 
     Raises:
         ConfigError: The files form no series, or have no values.
@@ -56,8 +57,33 @@ def vtk_draft(
     """
     draft = Draft()
     stores = _sample(path, engine, draft, files)
+    listed = [*dict.fromkeys(name for store in stores for name in store.shapes())]
+    bases = stores[-1].bases
+    base = ""  # the first
+    if bases[1:]:
+        base = max(["", *bases[1:]], key=lambda name: stores[-1].of_base(name).ask("rank"))
+    _add_mesh(path, draft, [store.of_base(base) for store in stores])
+    if base:
+        draft.keys = _in_base(draft.keys, base)
+        draft.reasons = {_in_base(name, base): why for name, why in draft.reasons.items()}
+    if bases[1:]:
+        chosen = base or bases[0]
+        draft.notes.append(f"of the bases {', '.join(bases)}, the model uses {chosen}")
+        draft.reasons = dict.fromkeys(listed, f"in another base than {chosen}") | draft.reasons
+    return draft, listed
+
+
+def _in_base(value: Any, base: str) -> Any:
+    """Put the name of a CGNS base before those of a mesh's arrays, in a part of a layout."""
+    if isinstance(value, dict):
+        return {key: _in_base(inner, base) for key, inner in value.items()}
+    return f"{base}/{value}" if isinstance(value, str) and value.startswith(OF_MESH) else value
+
+
+def _add_mesh(path: Path, draft: Draft, stores: Sequence[VtkStore]) -> None:
+    """Declare the values on the points or on the cells, and the numbers beside them."""
     steady = "files" in draft.keys and "time" not in draft.keys
-    found = {place: _values(stores, place) for place in ("cells", "points")}
+    found = {place: _values(draft, stores, place) for place in ("cells", "points")}
     for name in (name for names in found.values() for name in names if _is_derived(stores, name)):
         draft.reasons[name] = "a flag, or derived from other arrays"
     found = {at: [n for n in names if n not in draft.reasons] for at, names in found.items()}
@@ -79,10 +105,30 @@ def vtk_draft(
         _add_graph(draft, stores, place, found[place], steady=steady)
     else:
         _add_grid(draft, stores[-1], place, axes, found[place])
+    _add_numbers(draft, stores)
     if steady:
         _add_design(draft, stores, changing[place])
-    listed = (name for other in found for name in stores[-1].ask("values_at", other))
-    return draft, {name: info.shape for name in listed if (info := stores[-1].info(name))}
+
+
+def _add_numbers(draft: Draft, stores: Sequence[VtkStore]) -> None:
+    """Declare the field data that may differ between simulations."""
+    for name in stores[-1].ask("field_names"):
+        key, values = name.rpartition("/")[2], _arrays(stores, name)[-1]
+        is_vector = values.ndim == 1 and values.size <= MAX_COLUMNS and PARAMETERS.fullmatch(key)
+        if key.lower() in ("time", "timevalue") and "time" in draft.keys:
+            draft.reasons[name] = COORDINATE
+        elif not np.isfinite(values).all() or not (values.size == 1 or is_vector):
+            draft.reasons[name] = "neither on the mesh nor a single finite number"
+        elif is_label(key, values) or BOOKKEEPING.fullmatch(key) or FLAGS.fullmatch(key):
+            draft.reasons[name] = BY_NAME
+        elif "files" not in draft.keys:
+            draft.reasons[name] = DRIFTING if _changes(stores, name) else CONSTANT
+        elif values.size == 1:
+            draft.tentative.add(declare(draft.section("parameters"), name, []))
+        else:
+            section = draft.section("parameters")
+            for i in range(values.size):
+                declare(section, name, ["component"], f"{key}_{i}", components=[i])
 
 
 def _is_derived(stores: Sequence[VtkStore], name: str) -> bool:
@@ -98,21 +144,15 @@ def _keeps_nodes(stores: Sequence[VtkStore], name: str) -> bool:
 
 
 def _add_design(draft: Draft, stores: Sequence[VtkStore], changing: Sequence[str]) -> None:
-    """Choose the targets of steady designs, and declare the numbers in which they differ."""
+    """Choose the targets of steady designs."""
     mesh = draft.keys.get("points", {}).get("mesh", {}).get("records")
     for key, spec in (mesh or draft.keys.get("fields", {})).items():
         spec.pop("static", None)  # a new design has nothing else
         array = spec["array"]
         is_result = array in changing and _arrays(stores, array)[-1].dtype.kind == "f"
-        if is_result and not GEOMETRY.fullmatch(key):
+        if is_result and key != INPUT and not GEOMETRY.fullmatch(key):
             draft.targets.append(f"mesh/{key}" if mesh else key)
-    for name in stores[-1].ask("numbers"):
-        if _changes(stores, name) and not name.lower().startswith("field_data/time"):
-            declare(draft.section("parameters"), name, [])
-    results = [*filter(RESULTS.search, draft.keys.get("parameters", ()))]
-    draft.targets += results
-    if inputs := [name for name in draft.keys.get("parameters", ()) if name not in results]:
-        draft.notes.append(f"the model gets {', '.join(inputs)}; remove any that is a result")
+    draft.targets += filter(RESULTS.search, draft.keys.get("parameters", ()))
 
 
 def _place(names: Mapping[str, Sequence[str]]) -> str:
@@ -190,9 +230,16 @@ def _arrays(stores: Sequence[VtkStore], name: str) -> list[Array]:
     return [array for store in stores if (array := store.array(name)) is not None]
 
 
-def _values(stores: Sequence[VtkStore], place: str) -> list[str]:
-    names = (name for name in stores[-1].ask("values_at", place) if _arrays(stores[-1:], name))
-    return [name for name in names if not BOOKKEEPING.fullmatch(name.partition("/")[2])]
+def _values(draft: Draft, stores: Sequence[VtkStore], place: str) -> list[str]:
+    """Return the physical arrays on the points or cells, and note why the others are not."""
+    *earlier, last = (store.ask("values_at", place) for store in stores)
+    draft.reasons |= {n: "not in the last output" for own in earlier for n in own if n not in last}
+    for name in last:
+        if BOOKKEEPING.fullmatch(name.partition("/")[2]):
+            draft.reasons[name] = BY_NAME
+        elif not _arrays(stores[-1:], name):
+            draft.reasons[name] = "only on a boundary patch"
+    return [name for name in last if name not in draft.reasons]
 
 
 def _changes(stores: Sequence[VtkStore], name: str, rows: Array | slice = slice(None)) -> bool:

@@ -7,7 +7,7 @@ import tempfile
 import warnings
 import weakref
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -15,8 +15,10 @@ from typing import Any
 import cfgrib
 import numpy as np
 import xarray
+from cfgrib.xarray_store import raw_open_datasets
 
 from workflow.errors import ConfigError
+from workflow.streams.layouts.grib.quantities import UNDEFINED, quantities
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.xarray_store import Variables, XarrayStore, variables_of
 from workflow.types import Array
@@ -28,6 +30,8 @@ SPECTRAL = "holds spherical harmonics. Transform them to a grid, such as with `c
 class GribStore(XarrayStore):
     """A field is named "<kind of level>/<kind of step>/<name>", such as "surface/accum/tp".
 
+    Quantities that ecCodes gives one name end with the codes in which they differ.
+
     Raises:
         ConfigError: All fields are spherical harmonics.
     """
@@ -37,6 +41,7 @@ class GribStore(XarrayStore):
         index = tempfile.mkdtemp()  # none is written beside the data
         self._remove_index = weakref.finalize(self, shutil.rmtree, index, ignore_errors=True)
         self._options = {"indexpath": f"{index}/{{short_hash}}", "errors": "raise"}
+        self._first_variant: dict[str, str] = {}  # what earlier releases read under a shared name
         fields = self._open_fields(START, STEP)
         if _follow_valid_time(fields.values()):
             fields = self._open_fields(VALID)
@@ -45,16 +50,27 @@ class GribStore(XarrayStore):
             self._align(fields, axis)
         super().__init__(_with_shared_coordinates(fields), xarray.Dataset())
 
+    def _datasets(self, times: tuple[str, ...]) -> Iterator[tuple[Any, str]]:
+        """Yield a dataset for each field, and the ending of its name."""
+        for parameter, keys in quantities(self._path, self._options["indexpath"]):
+            options = self._options | {
+                "time_dims": times,
+                "ignore_keys": ["dataType"],
+                "filter_by_keys": {"paramId": parameter, **keys},
+            }
+            ending = "".join(f"_{value}" for value in keys.values() if value != UNDEFINED)
+            for dataset in raw_open_datasets(str(self._path), options, decode_cf=False):
+                yield dataset, ending
+
     def _open_fields(self, *times: str) -> dict[str, Any]:
-        options = self._options | {"time_dims": times, "ignore_keys": ["dataType"]}
         fields = {}
-        for dataset in cfgrib.xarray_store.open_variable_datasets(
-            str(self._path), options, decode_cf=False
-        ):
+        for dataset, ending in self._datasets(times):
             key = next(key for key in dataset if "GRIB_paramId" in dataset[key].attrs)
             field = dataset.set_coords([other for other in dataset if other != key])[key]
             name = f"{field.attrs.get('GRIB_typeOfLevel', 'other')}/{field.GRIB_stepType}/{key}"
-            if name in fields:
+            self._first_variant.setdefault(name, name + ending)
+            name += ending
+            while name in fields:
                 name += f"_{field.GRIB_paramId}_on_{field.GRIB_numberOfPoints}"
             fields[name] = field
         spectral = [name for name, field in fields.items() if field.GRIB_gridType == "sh"]
@@ -79,13 +95,18 @@ class GribStore(XarrayStore):
                 fields[name] = field
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
+        name = self._current(name)
         values = super()._read(name, where)
         for axis, is_absent in self._absent.get(name, {}).items():
             place = self._find(name)[0].dims.index(axis)
             np.moveaxis(values, place, 0)[is_absent[where[place]]] = np.nan
         return values
 
+    def _current(self, name: str) -> str:
+        return name if name in self._variables else self._first_variant.get(name, name)
+
     def _find(self, name: str) -> tuple[Any, tuple[str, ...]]:
+        name = self._current(name)
         is_current = name in self._variables or name.count("/") > 1
         return super()._find(name) if is_current else self._released.get(name, (None, ()))
 

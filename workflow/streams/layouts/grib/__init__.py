@@ -1,0 +1,1 @@
+"""GRIB files, which cfgrib reads."""
