@@ -3,6 +3,9 @@
 Each node has one reader and several learners; see `simulated_nodes`. An output has small boxes, and
 calls for four steps. The times are those of all threads of a process, over the steps from one
 checkpoint to the next, with their validations.
+
+A process also uses CPU time while it only waits. Where steps are stretched, the learners are held
+after the last round to measure that rate, and the cost of the added time is subtracted.
 """
 
 from __future__ import annotations
@@ -10,17 +13,17 @@ from __future__ import annotations
 import json
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
 
 import billow
 from benchmarks.common.rows import row, show
-from benchmarks.pipeline.simulated_nodes import SimulatedNodes
+from benchmarks.pipeline.simulated_nodes import STEP_S, SimulatedNodes
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
@@ -30,6 +33,7 @@ from workflow.types import Array
 BATCH = 8
 ROUND = 200  # steps from one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
+PAUSES, PAUSE_S = 4, 8.0  # in which waiting is measured; the first lets the data path fill up
 NODE_PROCESSES = ("transform", "window", "shard", "relay")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
 WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
@@ -39,8 +43,8 @@ WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 class Case:
     """The size of a cluster. `learners` and `boxes` are those of one node.
 
-    With `paced_as`, steps take as long as with so many nodes. A process then waits for as long, and
-    its CPU time can be compared with that case.
+    With `paced_as`, steps are stretched as with so many nodes, which tests the subtraction.
+    With `direct`, the driver uses no relays.
     """
 
     nodes: int
@@ -48,17 +52,22 @@ class Case:
     boxes: int = 8
     windows: bool = False
     paced_as: int = 0
+    direct: bool = False
 
     def __str__(self) -> str:
         size = f"{self.nodes} nodes of {self.learners} learners and {self.boxes} boxes"
         if self.paced_as:
             size += f", paced as {self.paced_as}"
+        if self.direct:
+            size += ", without relays"
         return f"{size}, time windows" if self.windows else size
 
 
 CASES = (
     Case(8),
     Case(50),
+    Case(8, direct=True),
+    Case(50, direct=True),
     Case(8, paced_as=50),
     Case(8, learners=16, boxes=16),
     Case(8, boxes=16),
@@ -73,6 +82,13 @@ def sample(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return {"input": arrays["u"][None], "target": arrays["u"][None] + 1}
 
 
+class Reading(NamedTuple):
+    """The `totals` at one time."""
+
+    at_s: float
+    totals: Mapping[str, float]
+
+
 class Measured(BaseException):
     """Ends the run after the last measured step."""
 
@@ -82,7 +98,8 @@ class MeasuredRun(Run):
 
     def _make_executor(self) -> Executor:
         case = self.case
-        self.cluster = SimulatedNodes(case.nodes, (case.paced_as or case.nodes) * case.boxes)
+        boxes = (case.paced_as or case.nodes) * case.boxes
+        self.cluster = SimulatedNodes(case.nodes, boxes, relayed=not case.direct)
         return self.cluster
 
 
@@ -120,23 +137,49 @@ def totals(run: MeasuredRun) -> dict[str, float]:
     return {"driver": 1e3 * time.process_time(), **actors, **run.cluster.counts}
 
 
+def per_step(marks: Mapping[int, Reading], pauses: Sequence[Reading]) -> dict[str, float]:
+    """Return the median cost of a step between `marks`, if it took as long as it reports.
+
+    Args:
+        marks: By step.
+        pauses: Readings while the run only waits; none if its steps are not stretched.
+    """
+
+    def growth(readings: Iterable[Reading], key: str) -> Array:
+        return np.diff([reading.totals[key] for reading in readings])
+
+    steps = np.diff([*marks])
+    added_s = np.diff([mark.at_s for mark in marks.values()]) - STEP_S * steps
+    paused_s = np.diff([pause.at_s for pause in pauses])
+    costs = {}
+    for key in marks[max(marks)].totals:
+        per_s = np.median(growth(pauses, key) / paused_s) if pauses else 0.0
+        costs[key] = float(np.median((growth(marks.values(), key) - per_s * added_s) / steps))
+    return costs
+
+
 def measure(case: Case, *, rounds: int) -> dict[str, float]:
     """Return the `totals` per step, as medians over consecutive rounds of one run."""
     last = (1 + rounds) * ROUND
-    marks: dict[int, dict[str, float]] = {}  # by the step of a checkpoint
+    marks: dict[int, Reading] = {}  # by the step of a checkpoint
+    pauses: list[Reading] = []
 
     def mark() -> None:
-        step = run.training.steps  # a block ends at each checkpoint
-        if step and step % ROUND == 0 and step not in marks:
-            marks[step] = totals(run)
-        if step >= last:
+        step, now = run.training.steps, time.monotonic()  # a block ends at each checkpoint
+        if last not in marks:
+            if step and step % ROUND == 0 and step not in marks:
+                marks[step] = Reading(now, totals(run))
+        elif run.cluster.slowdown == 1 or len(pauses) > PAUSES:
             raise Measured
+        elif step > last and (not pauses or now >= pauses[-1].at_s + PAUSE_S):
+            run.cluster.hold_learners()  # after the checkpoint, so that a block is under way
+            pauses.append(Reading(now, totals(run)))
 
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         rng = np.random.default_rng(0)
         with billow.Writer(folder / "data.bp5") as writer:
-            for i in range(last // 2):
+            for i in range((last + ROUND) // 2):
                 shape = (4 * case.nodes * case.boxes, 4)
                 writer.write(i, {"u": rng.standard_normal(shape, np.float32)})
         (folder / "c.yaml").write_text(json.dumps(config(folder / "data.bp5", case)))
@@ -146,9 +189,7 @@ def measure(case: Case, *, rounds: int) -> dict[str, float]:
         try:
             reason = run.go()["reason"]
         except Measured:
-            steps = np.diff([*marks])
-            growth = {key: np.diff([one[key] for one in marks.values()]) for key in marks[last]}
-            return {key: float(np.median(values / steps)) for key, values in growth.items()}
+            return per_step(marks, pauses[1:])
     raise RuntimeError(f"The run ended after {run.training.steps} steps: {reason}")
 
 

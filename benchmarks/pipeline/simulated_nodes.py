@@ -101,6 +101,7 @@ class LearnerHost:
 
     def __init__(self, slowdown: float) -> None:
         self._slowdown = slowdown
+        self._is_held = False
         self._host = Host()
         self._learner: Any = None
         self._ends_at: dict[int, float] = {}  # by the number of blocks before it
@@ -112,6 +113,10 @@ class LearnerHost:
     ) -> Any:
         self._learner = self._learner or factory(**arguments)
         return self._host.start(name, SimulatedLearner, {"real": self._learner})
+
+    async def hold(self) -> None:
+        """Finish no further block."""
+        self._is_held = True
 
     async def about(self, name: str, *tokens: Any) -> Any:
         await self._finish_blocks(name)
@@ -136,6 +141,8 @@ class LearnerHost:
 
     async def _finish_blocks(self, name: str) -> None:
         await asyncio.sleep(self._ends_at.get(self._blocks[name] - 1, 0.0) - time.monotonic())
+        if self._is_held:
+            await asyncio.Event().wait()
 
 
 class RelayHost:
@@ -196,23 +203,31 @@ class CountingRelays(relays.Relays):
 class SimulatedNodes(ray_executor.RayExecutor):
     """Deals actors to `nodes` nodes in turn, as on a cluster. An output has so many `boxes`.
 
+    Unless it is `relayed`, the driver calls each learner directly.
+
     Attributes:
         counts: The driver's "calls", and the "objects" that they return.
         first_node: The process IDs of the first node's actors, by kind.
+        slowdown: By how much the steps are stretched.
     """
 
-    def __init__(self, nodes: int, boxes: int) -> None:
+    def __init__(self, nodes: int, boxes: int, *, relayed: bool = True) -> None:
         super().__init__(address=None, object_store_mb=512, cpus={}, gpus={})
         self.counts = Counter[str]()
         self.first_node: dict[str, int] = {}
         self._size = nodes
-        slowdown = max(1.0, boxes / REAL_TIME_BOXES)
+        self._relayed = relayed
+        self.slowdown = max(1.0, boxes / REAL_TIME_BOXES)
         self._hosts = {kind: _start(Host) for kind in ("transform", "window", "shard")}
-        self._hosts["learner"] = _start(LearnerHost, slowdown, max_concurrency=10_000)
+        self._hosts["learner"] = _start(LearnerHost, self.slowdown, max_concurrency=10_000)
         self._relay_hosts = [
             _start(RelayHost, max_concurrency=relays.THREADS * count) for count in (1, nodes)
         ]
         self._relays = CountingRelays(self._start_relay, self.counts)
+
+    def hold_learners(self) -> None:
+        """Leave the run with nothing to do but to wait for its learners."""
+        self._hosts["learner"].hold.remote()
 
     def _start_relay(self, node_id: str) -> Any:
         relay = _member(self._relay_hosts[node_id != "0"], node_id, "ready", "forward")
@@ -224,7 +239,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
         return str(shard % self._size)
 
     def _note_node(self, actor: ActorHandle, node_id: str) -> None:
-        if actor.kind == "learner":
+        if actor.kind == "learner" and self._relayed:
             self._node_ids[actor] = str(actor_index(actor.name) % self._size)
 
     def start(

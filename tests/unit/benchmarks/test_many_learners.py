@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from benchmarks.pipeline import many_learners
 from tests.support.unchanged import ROOT
 
 MEASURE = """
@@ -21,3 +22,13 @@ def test_a_step_of_sixteen_learners_takes_fewer_calls_through_relays():
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
     assert "asked directly" not in done.stderr
+
+
+@pytest.mark.slow
+def test_waiting_in_stretched_steps_is_not_counted():
+    def reading(steps, at_s):
+        return many_learners.Reading(at_s, {"driver": 7 * steps + 30 * at_s})
+
+    marks = {steps: reading(steps, 0.5 * steps) for steps in (200, 400, 600)}
+    pauses = [reading(650, at_s) for at_s in (400, 408, 416)]
+    assert many_learners.per_step(marks, pauses) == {"driver": pytest.approx(7 + 30 * 0.1)}
