@@ -164,7 +164,9 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     if name == "__version__":
-        return resolve_name("workflow.utils.install:version")()
+        from workflow.utils.install import version
+
+        return version()
     if name not in _EXPORTS:
         raise AttributeError(f"module 'billow' has no attribute '{name}'")
     check_conflicts()

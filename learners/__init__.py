@@ -1,7 +1,7 @@
 """Models, optimizers, replay buffers and aggregation rules, and the learner actor that computes
-gradients. `workflow` loads them by the names given in a config.
+gradients. A config names the ones that a run uses.
 """
 
-from workflow import compat
+from workflow import aliases
 
-compat.install(__name__)
+aliases.install(__name__)

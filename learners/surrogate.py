@@ -23,7 +23,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, TypeVar
 
 import numpy as np
@@ -49,6 +48,7 @@ from learners.networks import (
     seeded_rng,
 )
 from learners.supervised import Supervised
+from transforms.fields import autoregressive_stage
 from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import context_of, statistics
@@ -58,10 +58,10 @@ from workflow.abilities.model_abilities import (
     wants_context,
 )
 from workflow.abilities.transform_abilities import DescribesUnits, supports
+from workflow.aliases import canonical_specs
+from workflow.aliases.stored_text import keep_stored_text
 from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
-from workflow.compat import canonical_specs
-from workflow.compat.stored_text import keep_stored_text
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
@@ -87,8 +87,6 @@ log = logging.getLogger(__name__)
 FORMAT = "billow surrogate 1"
 CHECKSUM = "checksum 1"  # key of the metadata; earlier releases lack it
 FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
-DEPLOY = "learners.deploy"  # builds on this module, so it is loaded by name where a file needs it
-READ_INPUTS = "workflow.inference.file_inputs:read_inputs"  # likewise; it loads the readers
 OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
 EXAMPLE_BYTES = 2**21  # that they may take in a file, or as much as the weights
@@ -167,8 +165,9 @@ class Surrogate(TrainedModel):
             DataError: The model has `collate`, or no `predict`.
             ConfigError: The normaliser does more than shift and scale.
         """
-        module: nn.Module = resolve_name(f"{DEPLOY}.physical:as_module")(self)
-        return module
+        from learners.deploy.physical import as_module
+
+        return as_module(self)
 
     def latest(self) -> Surrogate:
         """Return the model that its run folder has by now, or this one if there is no other."""
@@ -250,9 +249,11 @@ class Surrogate(TrainedModel):
         self, file: str | os.PathLike[str], parameters: Named
     ) -> tuple[dict[str, Array], Named]:
         """Return the inputs in a file as a batch of one, and the parameters with the file's own."""
+        from workflow.inference.file_inputs import read_inputs
+
         with _trusting("The model", self.trust):
             chain = [plugins.build(spec, "transforms") for spec in self.about["transforms"]]
-        sample = resolve_name(READ_INPUTS)(Path(file).expanduser(), chain, self.about)
+        sample = read_inputs(Path(file).expanduser(), chain, self.about)
         function = self.function
         own = {n: value for n, value in sample.parameters.items() if n in function.parameters.names}
         inputs = sample.arrays.keys() & self.about["arrays"].keys() - {TARGET}
@@ -595,14 +596,15 @@ def load_checked(
 
     if graph is None:
         return build()
-    runs: Surrogate = resolve_name(f"{DEPLOY}.onnx_file:OnnxSurrogate")(
+    from learners.deploy.onnx_file import OnnxSurrogate
+
+    return OnnxSurrogate(
         graph,
         arrays,
         about,
         build=build,
         build_normaliser=partial(guarded, _build_normaliser, about),
     )
-    return runs
 
 
 def assemble(
@@ -623,10 +625,13 @@ def assemble(
     def decompress(network: nn.Module) -> None:
         try:
             if "skipped" in about:
-                resolve_name(f"{DEPLOY}.skipping:remove_blocks")(network, about["skipped"])
+                from learners.deploy.skipping import remove_blocks
+
+                remove_blocks(network, about["skipped"])
             if "encoded" in about:
-                decode = resolve_name(f"{DEPLOY}.encodings:decode_weights")
-                state.update(decode(arrays, about["encoded"]))
+                from learners.deploy.encodings import decode_weights
+
+                state.update(decode_weights(arrays, about["encoded"]))
         except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
             raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
 
@@ -664,7 +669,7 @@ def build_header(
     for stage in chain:
         if supports(stage, DescribesUnits):
             units.update(stage.units())
-    window = resolve_name("transforms.fields:autoregressive_stage")(chain)
+    window = autoregressive_stage(chain)
     return {
         **({"history": window.history} if window else {}),
         "model": kept["learners.model"],
@@ -715,8 +720,10 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
             )
         if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
             require_onnx()
+            from learners.deploy.onnx_file import parse
+
             graph = path.read_bytes()
-            arrays, header = resolve_name(f"{DEPLOY}.onnx_file:parse")(path, graph)
+            arrays, header = parse(path, graph)
         else:
             with safe_open(path, framework="numpy") as file:
                 header = file.metadata() or {}

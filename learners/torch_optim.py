@@ -16,7 +16,7 @@ from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
 from workflow import plugins
 from workflow.abilities.model_abilities import supports
-from workflow.compat.keywords import batch_size_method
+from workflow.aliases.keywords import batch_size_method
 from workflow.errors import ConfigError
 from workflow.plugins import Call
 

@@ -11,7 +11,7 @@ import os
 import re
 from pathlib import Path
 
-from workflow import compat
+from workflow import aliases
 
 FOLDER = "__pycache__/kernels-"
 COMPILED = re.compile(
@@ -30,4 +30,4 @@ _given = os.environ.get("NUMBA_CACHE_DIR", "")
 if not _given or FOLDER in _given:  # keep a folder that the user chose
     os.environ["NUMBA_CACHE_DIR"] = str(kernels_folder(Path(__file__).parent))
 
-compat.install(__name__)
+aliases.install(__name__)

@@ -1,7 +1,7 @@
 """Stages of the transform chain, which turns a frame into a training sample, and the running
-normaliser. `workflow` loads them by the names given in a config.
+normaliser. A config names the ones that a run uses.
 """
 
-from workflow import compat
+from workflow import aliases
 
-compat.install(__name__)
+aliases.install(__name__)

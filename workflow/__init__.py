@@ -4,8 +4,8 @@ persists progress, and `driver` runs them on an executor from `runtime`. The pub
 `billow`.
 """
 
-from workflow import compat
+from workflow import aliases
 
 __all__ = ["load_run"]  # imported on first use, through the alias table
 
-compat.install(__name__)
+aliases.install(__name__)

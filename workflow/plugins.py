@@ -29,8 +29,8 @@ from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from workflow.compat.keywords import current_keywords
-from workflow.compat.stored_text import StoredText
+from workflow.aliases.keywords import current_keywords
+from workflow.aliases.stored_text import StoredText
 from workflow.errors import ConfigError, add_context
 from workflow.utils import saved_objects
 from workflow.utils.habits import form_hint, habit_hint

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -47,7 +46,6 @@ from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
 from learners.runtime.gpu_use import GpuSampler
-from workflow import plugins
 from workflow.arrays.digests import digest_of
 from workflow.averaging import schemes, step_table
 from workflow.averaging.blocks import (
@@ -70,12 +68,6 @@ from workflow.types import Array, Batch, Gradient
 from workflow.utils.device_errors import is_device_error
 from workflow.votes.ballots import BallotReport, Basis
 
-TRANSPORTS = {
-    schemes.GLOO: "learners.peers.distributed:GlooTransport",
-    schemes.GLOO_COLLECTIVE: "learners.peers.distributed:GlooTransport",
-    schemes.NCCL: "learners.peers.distributed:NcclCollectives",
-    schemes.MULTI_LINK: "learners.peers.links.multi_link:MultiLinkTransport",
-}
 NO_STATE = CarriedKeys()
 
 Arrays = Mapping[str, Array]
@@ -89,8 +81,13 @@ def make_transport(group: schemes.GroupSpec, capacity: int) -> Transport:
         return SharedMemoryTransport(group, capacity)
     if group.scheme == schemes.IN_PROCESS:
         return InProcessTransport(group)
-    transport: Transport = plugins.load(TRANSPORTS[group.scheme], "transport")(group)
-    return transport
+    if group.scheme == schemes.MULTI_LINK:
+        from learners.peers.links.multi_link import MultiLinkTransport
+
+        return MultiLinkTransport(group)
+    from learners.peers.distributed import GlooTransport, NcclCollectives
+
+    return NcclCollectives(group) if group.scheme == schemes.NCCL else GlooTransport(group)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -377,7 +374,8 @@ class Worker:
         rule = self._aggregation.rule
         count = self._aggregation.gradients
         if not isinstance(rule, Mean) or size * count >= MANY:
-            importlib.import_module("learners.reducers.kernels")
+            import learners.reducers.kernels  # noqa: F401
+
             rule(np.zeros((count, 1), np.float32))
 
     def _disconnect(self) -> None:

@@ -17,7 +17,7 @@ from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
 from learners.state.snapshots import WEIGHTS, copy_network, lazy_weights
 from workflow.abilities.model_abilities import ModelAttributes, network_seed
-from workflow.compat import canonical_specs
+from workflow.aliases import canonical_specs
 from workflow.errors import CheckpointError, ConfigError
 from workflow.plugins import expand_path, shorten
 from workflow.protocols import SELF_CHECK

@@ -13,9 +13,9 @@ import billow
 from docs import command_reference
 from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
+from workflow.aliases import canonical
+from workflow.aliases.tables.config import CONFIG_KEYS
 from workflow.cli.app import _benchmarks, _parse, _parser
-from workflow.compat import canonical
-from workflow.compat.tables.config import CONFIG_KEYS
 from workflow.config.aliases import join
 
 PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"

@@ -63,14 +63,31 @@ def executable(wheel, tmp_path_factory):
 
 def test_the_wheel_has_every_file_of_the_packages_and_no_caches(wheel):
     expected = {
-        os.path.relpath(Path(folder, name), ROOT)
-        for package in PACKAGES
-        for folder, _, names in os.walk(ROOT / package, followlinks=True)
+        "billow/" * (package == "configs") + os.path.relpath(Path(folder, name), ROOT)
+        for package in (*PACKAGES, "configs")
+        for folder, _, names in os.walk(ROOT / package)
         for name in names
         if "__pycache__" not in folder and not name.startswith(".")
     }
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+    assert {f"{package}/py.typed" for package in PACKAGES[:-1]} < expected
+
+
+def test_the_packages_have_no_link_which_a_zip_would_lose():
+    paths = (path for package in (*PACKAGES, "configs") for path in (ROOT / package).rglob("*"))
+    assert not [path for path in paths if path.is_symlink()]
+
+
+@pytest.mark.parametrize("module", ["speed", "triad", "training.step", "common"])
+def test_another_project_keeps_its_benchmarks(executable, tmp_path, module):
+    file = tmp_path / f"benchmarks/{module.replace('.', '/')}.py"
+    file.parent.mkdir(parents=True)
+    file.write_text("print('mine')")
+    if module == "speed":
+        (tmp_path / "workflow.py").write_text("print('imported')")
+    command = [executable.with_name("python"), "-m", f"benchmarks.{module}"]
+    assert subprocess.check_output(command, cwd=tmp_path, env=clean_environment()) == b"mine\n"
 
 
 def test_a_run_with_a_live_page_is_terminated_and_resumes_exactly(executable, tmp_path, chromium):

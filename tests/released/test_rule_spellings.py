@@ -13,8 +13,8 @@ from learners.reducers.bounds import guarantee
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import squared_distances
 from workflow import plugins
+from workflow.aliases import canonical_specs
 from workflow.averaging.traits import RuleTraits
-from workflow.compat import canonical_specs
 
 GRADIENTS = np.random.default_rng(0).standard_normal((7, 5), dtype=np.float32)
 

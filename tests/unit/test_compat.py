@@ -19,9 +19,9 @@ import yaml
 import billow
 from learners.optimizers import Adam
 from tests.support.runs import small_config
-from workflow import compat, plugins
-from workflow.compat.keywords import accept_old_keywords, batch_size_method
-from workflow.compat.saved_config import read_saved
+from workflow import aliases, plugins
+from workflow.aliases.keywords import accept_old_keywords, batch_size_method
+from workflow.aliases.saved_config import read_saved
 from workflow.config.loader import dump_config
 from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import plan
@@ -40,8 +40,8 @@ def python(*arguments):
 
 
 def test_module_aliases_point_to_files_and_hide_none():
-    for old in compat.MODULES:
-        new = ROOT / compat.canonical(old).replace(".", "/")
+    for old in aliases.MODULES:
+        new = ROOT / aliases.canonical(old).replace(".", "/")
         assert new.with_suffix(".py").is_file() or (new / "__init__.py").is_file(), old
         assert not (ROOT / f"{old.replace('.', '/')}.py").exists(), old
 
@@ -52,7 +52,7 @@ def test_every_old_name_is_the_current_object():
     python(
         "-c",
         "from pkgutil import resolve_name\n"
-        "from workflow.compat import NAMES, canonical\n"
+        "from workflow.aliases import NAMES, canonical\n"
         "for old in NAMES: assert resolve_name(old) is resolve_name(canonical(old)), old",
     )
 
@@ -104,7 +104,7 @@ def test_a_package_that_replaced_a_module_suggests_its_names():
 def test_only_known_use_paths_are_canonicalised():
     old, new = "learners.choices:ByLoss", "learners.replay_policies:ByLoss"
     given = {"use": "mine:Exam", "label": old, "inner": [{"use": old}]}
-    assert compat.canonical_specs(given) == {**given, "inner": [{"use": new}]}
+    assert aliases.canonical_specs(given) == {**given, "inner": [{"use": new}]}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ Others use NumPy, because loading Numba takes a second.
 
 from __future__ import annotations
 
-import importlib
 import math
 import weakref
 from collections.abc import Iterable, Iterator
@@ -54,7 +53,9 @@ _results: ContextVar[Results | None] = ContextVar("results", default=None)  # se
 def kernels() -> Any:
     """Return `workflow.arrays.kernels`. Only large runs need it."""
     with collection_paused():
-        return importlib.import_module("workflow.arrays.kernels")
+        import workflow.arrays.kernels as compiled
+
+    return compiled
 
 
 def extremes(values: Array) -> Extremes:

@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
 from workflow.cli import diagnose, doctor, evaluate, export, infer, jobs, replay_step, submit, watch
 from workflow.cli.command_groups import list_commands
 from workflow.cli.display.log_lines import configure_logging
@@ -75,7 +74,6 @@ REPLAY_EXAMPLES = """examples:
   billow replay khi.zarr --stream khi.sst --every 0 --readers 2      # as fast as two readers allow
   billow replay simData_%06T.bp5 --stream khi.sst --every 0.5        # two outputs a second
 """
-JOIN = "producers.join:join"  # looked up by name, as a config's plug-ins are
 JOIN_EXAMPLES = """A producer with `hosts: 2` or more computes some of its ranks and waits for
 other hosts to compute the rest. It prints the join command (under `billow run`, to
 RUNFOLDER/logs/producer-1.log). By default it listens on 127.0.0.1 only;
@@ -428,7 +426,9 @@ def _join(options: argparse.Namespace) -> int:
             "No token was given. Pass the one the producer printed with --token, or set "
             "BILLOW_TOKEN."
         )
-    plugins.load(JOIN, "join")(
+    from producers.join import join
+
+    join(
         options.address,
         token=token,
         wait_s=options.wait,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from workflow import plugins
 from workflow.averaging.schemes import Capabilities, choose_scheme, obstacles
 
 INDENT = "\n" + 25 * " "  # the column of the doctor's results
@@ -13,7 +12,9 @@ INDENT = "\n" + 25 * " "  # the column of the doctor's results
 
 def communication() -> str:
     """Describe the chosen schemes and, on a machine with GPUs, why the others are not."""
-    devices, interfaces = plugins.load("learners.peers.capabilities:survey", "doctor")()
+    from learners.peers.capabilities import survey
+
+    devices, interfaces = survey()
     lines = explain(devices, interfaces)
     return INDENT.join(line for line in lines if devices[0].gpu or not line.startswith(" "))
 

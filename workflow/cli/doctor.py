@@ -157,9 +157,9 @@ class _Echo:
 
 
 def _torch() -> str:
-    from workflow.plugins import load
+    from learners.autoencoder import resolve_device
 
-    device = load("learners.autoencoder:resolve_device", "doctor")("auto")
+    device = resolve_device("auto")
     return f"learners compute on {device}"
 
 

@@ -25,7 +25,7 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table
 
-from workflow import plugins, streams
+from workflow import streams
 from workflow.config.loader import Config, dump_config
 from workflow.errors import BillowError, ConfigError
 from workflow.process.signals import exit_on_signal, stop_requests
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
     Writer = AdiosWriter | QueuedWriter | ArchiveWriter | SplitWriter
 
-OBSERVER = "producers.observer:Observer"  # looked up by name, as a config's plug-ins are
 LINE_S = 5.0  # interval between progress lines without a terminal
 PICTURES, FILM_PICTURES = 16, 96  # kept in memory for --plot, --movie
 
@@ -130,8 +129,10 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
             "`billow simulate` needs a producer plug-in. To save a generator's outputs, use "
             "`billow run` with source.record=true, or pass them to billow.Writer."
         )
+    from producers.observer import Observer
+
     producer = build_producer(config.source.producer)
-    observer = plugins.load(OBSERVER, "simulate")(
+    observer = Observer(
         producer.series(),
         theory=getattr(producer, "cold_growth_rate", None),
         pictures=FILM_PICTURES if where.movie else PICTURES if where.picture else 0,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from workflow.compat.tables.config import CONFIG_KEYS
+from workflow.aliases.tables.config import CONFIG_KEYS
 from workflow.errors import ConfigError
 
 

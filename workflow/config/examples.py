@@ -9,8 +9,9 @@ from pathlib import Path
 from workflow import plugins
 from workflow.errors import ConfigError
 
-# In a checkout, billow/configs is a link to configs/; a wheel holds the files themselves.
-EXAMPLES_FOLDER = (Path(plugins.__file__).parents[1] / "billow" / "configs").resolve()
+_ROOT = Path(plugins.__file__).resolve().parents[1]
+_INSTALLED = _ROOT / "billow" / "configs"  # where a wheel has the checkout's configs/
+EXAMPLES_FOLDER = _INSTALLED if _INSTALLED.is_dir() else _ROOT / "configs"
 
 
 def example_names() -> list[str]:

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, model_validator
 
-from workflow.compat import canonical_specs, other_spellings
+from workflow.aliases import canonical_specs, other_spellings
 from workflow.config.aliases import Spellings
 from workflow.config.examples import example_names
 from workflow.config.key_hints import key_hint

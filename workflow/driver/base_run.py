@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
+from transforms.fields import autoregressive_stage
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
@@ -66,7 +66,6 @@ from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
-STEP = "transforms.fields:autoregressive_stage"  # loaded by name, like a plug-in
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
@@ -106,7 +105,7 @@ class BaseRun(ABC):
             fields=predicted_fields(plan.chain, plan.model),
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
-            frames=step.history if (step := plugins.load(STEP, "transforms")(plan.chain)) else 0,
+            frames=step.history if (step := autoregressive_stage(plan.chain)) else 0,
             converts=plan.rules > 1,
             batch_size=replay.batch_size,
             cut=plan.cut,

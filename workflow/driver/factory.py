@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from learners.replay import Shard
 from workflow import plugins
 from workflow.averaging.traits import Division, ReducerSettings
 from workflow.driver.planning.adapters import learner_options
@@ -35,15 +36,12 @@ from workflow.runtime.executor import (
 )
 from workflow.training.replay.shard_server import ShardServer
 
-SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
-WORKER = "learners.peers.worker"
-SHARD = "learners.replay:Shard"
-
 
 def stores_frames(plan: Plan) -> bool:
     """Return whether large frames travel by reference. Users' replay shards receive values."""
-    chosen, built_in = (plugins.load(use, "replay.use") for use in (plan.config.replay.use, SHARD))
-    return chosen is built_in and packing.may_store(plan.chain)
+    return plugins.load(plan.config.replay.use, "replay.use") is Shard and packing.may_store(
+        plan.chain
+    )
 
 
 def group_shards(executor: Executor, plan: Plan) -> ShardGroups:
@@ -99,10 +97,12 @@ class ActorFactory:
             "remote": not self.inline,
         }
         if self._config.transforms.plasma_preview and actor_index(name) == 0:
+            from producers.survey import PlasmaSurvey
+
             species = [
                 r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
             ]
-            arguments["survey"] = plugins.load(SURVEY, "transforms.plasma_preview")(species)
+            arguments["survey"] = PlasmaSurvey(species)
         return self._executor.start(name, "transform", kind, arguments)
 
     def partners(self) -> list[SecondaryStream]:
@@ -162,7 +162,7 @@ class ActorFactory:
             "normaliser": self._plan.normaliser,
             "arrays": tuple(self._plan.model.needs()),
         }
-        if self._plan.shard is plugins.load(SHARD, "replay.use"):
+        if self._plan.shard is Shard:
             arguments["defers"] = True
         if self._config.reducer.votes:
             arguments["digests"] = True
@@ -215,12 +215,14 @@ class ActorFactory:
         arguments: Mapping[str, Any],
         attacks: Mapping[int, Attack],
     ) -> tuple[ActorHandle, ActorFuture]:
+        from learners.peers.worker import Aggregation, start_worker
+
         plan = self._plan
         wanted = self._config.reducer
         # Where the ranks compare digests, these also show damaged messages.
         trusted = plan.reducer_ranks or (plan.mean and not wanted.votes)
         has_attacks = plan.attacks or plan.reducer_attacks
-        aggregation = plugins.load(f"{WORKER}:Aggregation", "learners.use")(
+        aggregation = Aggregation(
             rule=plan.rule,
             gradients=plan.gradients,
             voting=wanted.votes,
@@ -244,14 +246,13 @@ class ActorFactory:
             "reducer": kind == "reducer",
             "shard_attack": attacks.get(actor_index(name)),
         }
-        start = plugins.load(f"{WORKER}:start_worker", "learners.use")
-        return self._executor.start(name, kind, start, options)
+        return self._executor.start(name, kind, start_worker, options)
 
 
 def _shard_takes(use: str, argument: str) -> bool:
     """Return whether a shard's class has an argument, or passes it on to Billow's."""
     make = plugins.load(use, "replay.use")
     parameters = plugins.parameters_of(make) or {}
-    is_derived = isinstance(make, type) and issubclass(make, plugins.load(SHARD, "replay.use"))
+    is_derived = isinstance(make, type) and issubclass(make, Shard)
     has_keywords = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     return argument in parameters or (is_derived and has_keywords)

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from pathlib import Path
 from typing import Any
 
-from workflow.compat.stored_text import keep_stored_text
+from workflow.aliases.stored_text import keep_stored_text
 from workflow.config.loader import Config, load_config
 from workflow.config.member_hosting import actors_compute
 from workflow.driver.checkpoints import continuation, curriculum

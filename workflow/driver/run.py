@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
 from workflow.driver.base_run import BaseRun
 from workflow.driver.checkpoints import catch_up, resume
 from workflow.driver.checkpoints.checkpointer import (
@@ -236,12 +235,14 @@ class Run(BaseRun):
         """Warn if the model that is resumed, or that of `init_from`, is no longer the same."""
         model, saved = self.plan.model, self._saved
         if saved is not None:
+            from learners.inference.self_check import verify_weights
+
             warn_of_changed_transforms(saved.facts)
-            verify = plugins.load("learners.inference.self_check:verify_weights", "learners")
-            verify(model, inference_weights(saved.state), saved.facts, saved.path)
+            verify_weights(model, inference_weights(saved.state), saved.facts, saved.path)
         elif self.plan.pretrained is not None:
-            verify = plugins.load("learners.replica.pretrained:verify_pretrained", "learners")
-            verify(model, {**self.plan.pretrained, "seed": self.config.seed})
+            from learners.replica.pretrained import verify_pretrained
+
+            verify_pretrained(model, {**self.plan.pretrained, "seed": self.config.seed})
 
     def _catch_up(self, saved: resume.LoadedCheckpoint) -> None:
         """Read the data again that the weights of an incomplete checkpoint were trained on."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from workflow import plugins
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.runtime.dispatcher import DriverContext
@@ -24,16 +23,17 @@ def build_pipeline(
     driver: DriverContext, plan: Plan, feed: BatchScheduler, *, inline: bool
 ) -> StepEngine:
     """Start the stages and the evaluator, and return their training loop."""
+    from learners.stages.learner import StageLearner
+
     config = plan.config
     stages = config.learners.stages
     assert stages is not None
-    learner = plugins.load("learners.stages.learner:StageLearner", WHERE)
 
     def start(name: str) -> tuple[ActorHandle, ActorFuture]:
         if name == EVALUATOR:
             return driver.executor.start(name, EVALUATOR, *_evaluator(plan))
         own = {"index": actor_index(name) % stages.count, **learner_options(config, learner)}
-        return driver.executor.start(name, "learner", learner, _arguments(plan) | own)
+        return driver.executor.start(name, "learner", StageLearner, _arguments(plan) | own)
 
     names = [f"learner-{i}" for i in range(config.nodes["learner"])]
     learners = LearnerGroup(driver, start=start, names=names, silent_s=config.learners.timeout_s)
@@ -75,5 +75,6 @@ def _arguments(plan: Plan) -> dict[str, Any]:
 
 
 def _evaluator(plan: Plan) -> tuple[Any, dict[str, Any]]:
-    kind = plugins.load("learners.stages.evaluator:Evaluator", WHERE)
-    return kind, _arguments(plan) | {"name": EVALUATOR, "device": "cpu"}
+    from learners.stages.evaluator import Evaluator
+
+    return Evaluator, _arguments(plan) | {"name": EVALUATOR, "device": "cpu"}

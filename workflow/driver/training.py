@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from workflow import plugins
+from learners.reducers.mixing import reduce_tolerance
+from learners.reducers.reducer import Reducer
+from learners.reducers.suspicion import Suspicion
+from learners.reducers.voted import rule_tolerating
 from workflow.averaging import Cheapest, Direct
 from workflow.averaging.traits import Division, RuleTraits
 from workflow.driver.factory import ActorFactory
@@ -157,9 +160,7 @@ def _fewest_learners(plan: Plan) -> int:
 
 def _rule_for(plan: Plan, learners: int) -> Rule:
     """Return the rule with one tolerated fault less for each learner that is gone."""
-    lower = plugins.load("learners.reducers.mixing:reduce_tolerance", "reducer.rule")
-    rule: Rule = lower(plan.rule, plan.config.learners.count - learners)
-    return rule
+    return reduce_tolerance(plan.rule, plan.config.learners.count - learners)
 
 
 def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
@@ -167,12 +168,10 @@ def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
     reducers = config.reducer.count if plan.reducer_ranks else 0
     compressed = plan.compression is not None
     sharded = config.reducer.sends == "weights"
-    observer = plugins.load("learners.reducers.reducer:Reducer", "reducer")
-    thresholds = plugins.load("learners.reducers.suspicion:Suspicion", "reducer")
-    suspicion = thresholds(to_update=bool(config.reducer.momentum))
+    suspicion = Suspicion(to_update=bool(config.reducer.momentum))
     return CarriedState(
         driver,
-        observer(rule=plan.rule, quorum=plan.configured_quorum, suspicion=suspicion),
+        Reducer(rule=plan.rule, quorum=plan.configured_quorum, suspicion=suspicion),
         residuals=(reducers or config.parts) if compressed else 0,
         shards=(reducers or config.learners.count) if sharded else 0,
         momenta=config.learners.count if config.reducer.momentum else 0,
@@ -183,6 +182,4 @@ def _tolerating(rule: Rule, partial_sums: bool, gradients: int, faults: int) -> 
     """Return a rule for so many gradients of which `faults` are unverified, or None."""
     if partial_sums and faults:
         return None
-    choose = plugins.load("learners.reducers.voted:rule_tolerating", "reducer.rule")
-    chosen: Rule | None = choose(rule, gradients=gradients, max_byzantine=faults)
-    return chosen
+    return rule_tolerating(rule, gradients=gradients, max_byzantine=faults)

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
 from workflow.abilities import ragged
 from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples
@@ -29,7 +28,6 @@ from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
 from workflow.utils.progress import Progress
 
-EVALUATION = "learners.evaluation.evaluator:Evaluation"
 TEST = "test"  # prefix of the stream names of --on
 TRAINING = "training"  # and of --trained-on
 
@@ -164,6 +162,8 @@ def evaluate(
     if data and not (trained_on or is_export) and sorted((run / "recording").glob("*.zarr")):
         trained_on = [run]
     with screen:
+        from learners.evaluation.evaluator import Evaluation
+
         if data:
             seeds = (config.seed, config.seed + 1)
             samples, again = make_samples(data, trained, screen, seeds=seeds)
@@ -178,7 +178,7 @@ def evaluate(
         if not (data or config.validation.data):  # a recording has the held-out iterations too
             held_out = {sample.iteration for sample in samples}
             training = [sample for sample in training if sample.iteration not in held_out]
-        evaluation = plugins.load(EVALUATION, "evaluate")(
+        evaluation = Evaluation(
             samples,
             model=model,
             state=surrogate.network,

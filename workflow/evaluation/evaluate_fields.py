@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow import plugins
+from transforms.fields import Parameters, autoregressive_stage
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import (
     HasRecords,
@@ -84,10 +84,12 @@ def evaluate_fields(
     screen: Progress,
 ) -> dict[str, Any]:
     """Print, save and return the errors on `simulations` or, if None, on the validation samples."""
+    from learners.evaluation.fields import FieldEvaluation, MeanLosses, SamplePredictor
+
     config = trained.config
     chain = trained.stages
     target = ModelAttributes(surrogate.model).target
-    window = plugins.load(f"{STAGES}:autoregressive_stage", "evaluate")(chain)
+    window = autoregressive_stage(chain)
     history = window.history if window and target in window.makes() else 0
     contract = trained.contract()
     pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
@@ -105,17 +107,17 @@ def evaluate_fields(
         steps = _steps_of(simulations, pipeline, contracts)
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
-    by_loss = plugins.load(f"{METRICS}:MeanLosses", "evaluate")(surrogate, target)
+    by_loss = MeanLosses(surrogate, target)
     has_no_vrmse = ModelAttributes(surrogate.model).predicts_logits or _is_one_cell(first, target)
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
         return _evaluate_losses(by_loss, steps, folder, screen)
-    predict = plugins.load(f"{METRICS}:SamplePredictor", "evaluate")(surrogate, target, config.seed)
+    predict = SamplePredictor(surrogate, target, config.seed)
     nearest = None if windows and windows.history else _nearest(trained, surrogate, target)
     if first.arrays[target].size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
         labels = [channel.label for channel in contract.channels([target])]
         labels = labels if len(labels) == first.arrays[target].size else [target]
         return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
-    evaluation = plugins.load(f"{METRICS}:FieldEvaluation", "evaluate")(
+    evaluation = FieldEvaluation(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
         target=target,
@@ -251,9 +253,9 @@ def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> boo
     """Return whether the inputs between two samples are known: only the time changes, evenly."""
     if windows is None:
         return False
-    source, parameters = windows.description, plugins.load(f"{STAGES}:Parameters", "evaluate")
+    source = windows.description
     used = {record for stage in chain for record in given_fields(stage)}
-    for settings in (vars(stage) for stage in chain if isinstance(stage, parameters)):
+    for settings in (vars(stage) for stage in chain if isinstance(stage, Parameters)):
         if settings["time"] and windows.step.tolerance is None:
             return False
         names = settings["names"]

@@ -30,10 +30,6 @@ from workflow.windows.steps import single_step
 
 log = logging.getLogger(__name__)
 
-CONTENTS = "learners.surrogate:contents"
-VERIFY = "learners.surrogate:verify_contents"
-PLAIN = "learners.surrogate:export"
-EXPORTER = "learners.deploy.exporter:Exporter"
 PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
 FORMATS = ("safetensors", "onnx", "torchscript")
 METHODS = ("predict", "reconstruct", "encode", "draw")
@@ -121,12 +117,14 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
             "torch.jit.load and libtorch read, add %s.",
             *(out, options.format, spelled("--format torchscript")),
         )
-    checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
+    from learners import surrogate
+
+    checkpoint, arrays, about = surrogate.contents(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
-        return ExportReport(plugins.load(PLAIN, "export")(checkpoint, out), {}, [])
-    plugins.load(VERIFY, "export")(arrays, about, checkpoint)
+        return ExportReport(surrogate.export(checkpoint, out), {}, [])
+    surrogate.verify_contents(arrays, about, checkpoint)
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation
@@ -163,7 +161,9 @@ def export_contents(
     loss: Callable[[Any], float] | None = None,
 ) -> ExportReport:
     """Export the arrays and header of a model; for the keywords, see its `Exporter`."""
-    exporter = plugins.load(EXPORTER, "export")(
+    from learners.deploy.exporter import Exporter
+
+    exporter = Exporter(
         arrays,
         about,
         replayed=replayed,

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from workflow import plugins
 from workflow.abilities.model_abilities import network_seed
 from workflow.abilities.transform_abilities import augments, supports
-from workflow.compat.stored_text import keep_stored_text
+from workflow.aliases.stored_text import keep_stored_text
 from workflow.config.loader import Config, read_config
 from workflow.contract import DataContract
 from workflow.driver.planning.adapters import build_chain
@@ -38,10 +38,6 @@ from workflow.state.source_facts import layout_overrides, source_facts
 from workflow.types import Sample
 
 log = logging.getLogger(__name__)
-
-SURROGATE = "learners.evaluation.fields:make_surrogate"  # loaded by name, like plug-ins
-VERIFY = "learners.inference.self_check:verify"
-PREDICTOR = "learners.deploy.predictor:Predictor"
 
 
 class ReflectsColumns(Transform, Protocol):
@@ -78,10 +74,13 @@ class TrainedRun:
 
     def surrogate(self) -> Any:
         """Load the model as a `learners.surrogate.Surrogate`; warn if its code has changed."""
+        from learners.evaluation.fields import make_surrogate
+        from learners.inference.self_check import verify
+
         state, moments, facts = read_checkpoint(self.checkpoint)
         spec = self.config.transforms.normaliser
         seed = network_seed(facts["kept"]["learners.model"], self.config.seed)
-        surrogate = plugins.load(SURROGATE, "evaluate")(
+        surrogate = make_surrogate(
             with_fields(build_model(self.config, self.stages), network_seed=seed),
             inference_weights(state),
             spec and plugins.build(spec, "transforms.normaliser"),
@@ -89,7 +88,6 @@ class TrainedRun:
             seed=self.config.seed,
             step=facts["step"],
         )
-        verify = plugins.load(VERIFY, "evaluate")
         verify(surrogate.model, surrogate.network, facts, self.checkpoint)
         warn_of_changed_transforms(facts)
         return surrogate
@@ -179,9 +177,9 @@ def find_trained_run(path: Path, chosen: Path | None = None) -> TrainedRun:
 
 def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:
     """Load a file of `billow export`, which may import the packages in `trust`."""
+    from learners.deploy.predictor import Predictor
+
     threads = len(os.sched_getaffinity(0))
-    predictor = plugins.load(PREDICTOR, "evaluate")(
-        path=path, trust=tuple(trust), threads=threads, draws=1
-    )
+    predictor = Predictor(path=path, trust=tuple(trust), threads=threads, draws=1)
     config = source_config(predictor.about, path.stem)
     return ExportedModel(checkpoint=path, config=config, predictor=predictor)

@@ -6,15 +6,12 @@ import sys
 from functools import partial
 from typing import Any
 
-from workflow import plugins
 from workflow.driver.checkpoints.resume import RULES
 from workflow.evaluation.checkpoint_samples import held_out_windows
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
 from workflow.state.checkpoint import read_metadata
 from workflow.training.validation.scoring import WindowLosses
-
-EVALUATE = "learners.evaluation.losses:evaluate_windows"  # loaded by name, like a plug-in
 
 
 def validation_losses(trained: TrainedRun, surrogate: Any) -> WindowLosses | None:
@@ -30,5 +27,7 @@ def validation_losses(trained: TrainedRun, surrogate: Any) -> WindowLosses | Non
     )
     if not len(windows):
         return None
+    from learners.evaluation.losses import evaluate_windows
+
     request = windows.request(surrogate.moments, max_samples=sys.maxsize)
-    return request.apply(partial(plugins.load(EVALUATE, "evaluate"), surrogate))
+    return request.apply(partial(evaluate_windows, surrogate))

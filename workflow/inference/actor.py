@@ -6,13 +6,12 @@ import copy
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from workflow import plugins
+from transforms.fields import Parameters
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import given_fields
 from workflow.abilities.transform_abilities import parameter_names, species_of, taken_arrays
@@ -29,7 +28,6 @@ from workflow.types import Array, DropKind, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 from workflow.windows.steps import TARGET
 
-PREDICTOR = "learners.deploy.predictor:Predictor"  # loaded like a plug-in
 INVALID = "it has invalid cells or outliers, and the model was trained without any"
 
 
@@ -118,9 +116,11 @@ class InferenceActor:
     """
 
     def __init__(self, *, returns_truth: bool = False, **model: Any) -> None:
+        from learners.deploy.predictor import Predictor
+
         self._returns_truth = returns_truth
         keep_freed_memory()  # page faults for each prediction's tensors are expensive
-        self._predictor = plugins.load(PREDICTOR, "infer")(**model, recurrent=True)
+        self._predictor = Predictor(**model, recurrent=True)
         about = self._predictor.about
         stages = self._predictor.chain()
         if self._predictor.memory:  # its state replaces the earlier frames
@@ -290,7 +290,7 @@ def _prepare(chain: Sequence[Transform], frame: Frame, seed: int) -> Sample | Fr
 def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:
     """Return whether a sample's inputs may include data from the time of its target."""
     at = next(i for i, stage in enumerate(chain) if chains.time_windows([stage]))
-    parameters = _parameters_stage()
+    parameters = Parameters
     others = [s for i, s in enumerate(chain) if i != at and not isinstance(s, parameters)]
     extra = {name for stage in others for name in stage.makes()} - set(chain[at].needs())
     later = {record for stage in chain[at + 1 :] for record in stage.needs()}
@@ -303,11 +303,6 @@ def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:
             return True
         forcing.update(source.varying if settings["names"] is None else settings["names"])
     return bool(extra or later - set(chain[at].makes()) or forcing.intersection(source.varying))
-
-
-@cache
-def _parameters_stage() -> Any:
-    return plugins.load("transforms.fields:Parameters", "infer")
 
 
 def _same(first: Any, second: Any) -> bool:

@@ -12,10 +12,9 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from workflow import plugins
 from workflow.errors import CheckpointError, ConfigError
 from workflow.inference import layout
-from workflow.inference.actor import PREDICTOR, BoxResult
+from workflow.inference.actor import BoxResult
 from workflow.inference.output import PARAVIEW, Output, check_output
 from workflow.inference.paraview import ParaViewOutput
 from workflow.inference.pool import ActorPool
@@ -153,7 +152,9 @@ def infer(
             "threads": settings.threads,
             "draws": settings.draws,
         }
-        predictor = plugins.load(PREDICTOR, "infer")(**arguments)
+        from learners.deploy.predictor import Predictor
+
+        predictor = Predictor(**arguments)
         chain = predictor.chain()
         about = predictor.about
         predictor.verify(model)

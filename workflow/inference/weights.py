@@ -13,8 +13,6 @@ from workflow.state.checkpoint import list_checkpoints
 
 log = logging.getLogger(__name__)
 
-FILES = "learners.surrogate"  # loaded like a plug-in
-
 
 class RunWeights:
     """Exports checkpoints to a private folder, because the run deletes its older ones.
@@ -38,8 +36,10 @@ class RunWeights:
             return False
         self._seen, new = newest, self.file.with_stem("new")
         try:
-            _, arrays, about = plugins.load(f"{FILES}:contents", "infer")(self._run)
-            new.write_bytes(plugins.load(f"{FILES}:serialise", "infer")(arrays, about))
+            from learners.surrogate import contents, serialise
+
+            _, arrays, about = contents(self._run)
+            new.write_bytes(serialise(arrays, about))
         except (CheckpointError, OSError) as e:
             log.warning("Cannot load the newest weights: %s", e)
             return False

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from workflow import plugins
 from workflow.averaging.schemes import (
     AUTO,
     GLOO_COLLECTIVE,
@@ -33,7 +32,9 @@ SHOWN_ERRORS = 3
 
 def start_probe(**arguments: Any) -> Any:
     """Build a `RankProbe`. Only the actor imports PyTorch."""
-    return plugins.load("learners.peers.probe:RankProbe", "doctor")(**arguments)
+    from learners.peers.probe import RankProbe
+
+    return RankProbe(**arguments)
 
 
 def check_devices(

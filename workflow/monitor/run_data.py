@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 import yaml
 
-from workflow.compat.saved_config import read_saved
+from workflow.aliases.saved_config import read_saved
 from workflow.errors import DataError
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases

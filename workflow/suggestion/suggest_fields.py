@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
-from workflow import plugins, streams
+from transforms.meshes import stack
+from workflow import streams
 from workflow.config.schema import ReplayConfig
 from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
@@ -171,7 +172,7 @@ def _main_meshes(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]
     found = iteration.meshes.on_grid()
     if not found or (domain := iteration.boxes[0].domain) is None:
         return {}, ()
-    grid, stack = found[0][1].shape, plugins.load("transforms.meshes:stack", "init")
+    grid = found[0][1].shape
     tiles = {axis: min(n, 8) for axis, n in zip(domain.axes, domain.shape, strict=True)}
     corner, channels = make_tiles(domain, tiles)[:1], {}
     for name in sorted(component.split("/")[0] for component, _ in found):

@@ -19,7 +19,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from pkgutil import resolve_name
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -31,7 +30,6 @@ log = logging.getLogger(__name__)
 VERSION = 1
 PACKAGE = "__main__"
 USE = re.compile(rf"{PACKAGE}\.([0-9a-f]{{16}}):(\w+)")
-COPY = "learners.state.snapshots:copy_network"  # loaded by name, as it needs PyTorch
 OBSERVERS = ("callbacks", "loggers")  # config keys whose objects do not determine the model
 LARGE_BYTES = 2**28
 
@@ -49,7 +47,9 @@ def is_module(value: object) -> bool:
 
 def copy_module(module: Any) -> Any:
     """Return an independent copy of a module, with its weights."""
-    return resolve_name(COPY)(module)
+    from learners.state.snapshots import copy_network
+
+    return copy_network(module)
 
 
 def folder() -> Path:

@@ -1,1 +1,1 @@
-"""Released classes and functions that no run needs. Only `workflow.compat.tables` names them."""
+"""Released classes and functions that no run needs. Only `workflow.aliases.tables` names them."""

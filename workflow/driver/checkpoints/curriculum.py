@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from workflow import plugins
-from workflow.compat import canonical_specs
+from workflow.aliases import canonical_specs
 from workflow.config.loader import Config
 from workflow.state.checkpoint import BEST, REGULAR_BEST
 

@@ -24,8 +24,8 @@ from typing import Any
 
 from workflow import plugins
 from workflow.abilities import ragged
+from workflow.aliases import canonical_specs
 from workflow.arrays import stored
-from workflow.compat import canonical_specs
 from workflow.config.aliases import current_path, old_key
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath

@@ -8,11 +8,12 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from transforms.context import AddContext
 from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import wants_context
 from workflow.abilities.transform_abilities import AdaptsToRanges, augments, supports
-from workflow.compat.keywords import batch_size_method
+from workflow.aliases.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
@@ -24,7 +25,6 @@ from workflow.utils.commands import FROM_PYTHON
 
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"
-CONTEXT = "transforms.context:AddContext"
 
 
 def refuse_bare_network(spec: PlugIn) -> None:
@@ -51,7 +51,9 @@ def build_optimizer(config: LearnersConfig) -> Any:
     if inspect.isfunction(target) or (
         hasattr(target, "step") and not dataclasses.is_dataclass(target)
     ):
-        optimizer = plugins.load(f"{TORCH_OPTIM}:from_config", where)(config.optimizer, where)
+        from learners.torch_optim import from_config
+
+        optimizer = from_config(config.optimizer, where)
     else:
         optimizer = plugins.build(config.optimizer, where)
     if batch_size_method(optimizer) is None or not hasattr(optimizer, "build"):
@@ -61,8 +63,10 @@ def build_optimizer(config: LearnersConfig) -> Any:
         )
     if config.schedule is None:
         return optimizer
+    from learners.torch_optim import Scheduled
+
     schedule = plugins.Call.of(config.schedule, "learners.schedule")
-    return plugins.load(f"{TORCH_OPTIM}:Scheduled", where)(optimizer=optimizer, schedule=schedule)
+    return Scheduled(optimizer=optimizer, schedule=schedule)
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
@@ -157,7 +161,7 @@ def _with_context(config: Config, chain: list[Transform]) -> tuple[Transform, ..
             "learners.model: a loss with a context cannot be combined with collate or "
             "learners.stages."
         )
-    return (*chain, plugins.load(CONTEXT, "learners.model").after(chain))
+    return (*chain, AddContext.after(chain))
 
 
 def _function(spec: PlugIn, where: str) -> Any:

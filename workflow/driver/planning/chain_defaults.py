@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from transforms.augmentation import Augmenter
+from transforms.fields import autoregressive_stage
 from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.transform_abilities import (
@@ -27,7 +29,6 @@ from workflow.protocols import Normaliser, Transform
 from workflow.windows import TimeWindows
 
 SMALL_PREFETCH = 32  # iterations
-AUGMENTER = "transforms.augmentation:Augmenter"  # loaded by name, like a plug-in
 
 
 def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
@@ -107,7 +108,7 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
         return model if inner is fields["model"] else dataclasses.replace(model, model=inner)
     if "input_frames" not in fields:
         return model
-    window = plugins.load("transforms.fields:autoregressive_stage", "transforms.chain")(chain)
+    window = autoregressive_stage(chain)
     options = ("noise", "predict_change", "pushforward", "segment", "memory")
     used = [name for name in options if fields.get(name)]
     if used and window is None:
@@ -164,7 +165,7 @@ def build_sampler(
             raise ConfigError("replay.augment cannot be combined with Graph.seeds or collate.")
         what = "replay.augment"
         windows = chains.time_windows(chain)
-        sampler = plugins.load(AUGMENTER, what)(
+        sampler = Augmenter(
             build_augmentation(config, chain),
             normaliser=normaliser,
             history=windows.history if windows else 0,

@@ -18,10 +18,10 @@ from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import supports
 from workflow.abilities.transform_abilities import Sampler
+from workflow.aliases.keywords import batch_size_method
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
-from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn

@@ -20,7 +20,6 @@ from workflow.windows.steps import INPUT, MESH, TARGET
 log = logging.getLogger(__name__)
 
 KEY = "learners.model.init_from"
-SOURCES = "learners.replica.pretrained"  # loaded like a plug-in
 ONLY_WEIGHTS = "To take only its weights, set learners.model.keep_statistics=false."
 
 
@@ -50,7 +49,9 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
     asked = model.keep_statistics if supports(model, KeepsStatistics) else None
     source = None
     if path and by_default:
-        source = plugins.load(f"{SOURCES}:pretrained_facts", KEY)(path)
+        from learners.replica.pretrained import pretrained_facts
+
+        source = pretrained_facts(path)
     if source is not None:
         model = with_fields(model, network_seed=source["network_seed"])
         fixed = (source["normaliser"] or {}).get("fixed")
@@ -68,11 +69,13 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         return Pretrained(model=model, normaliser=normaliser, source=source)
     if not hasattr(normaliser, "freeze_after"):
         raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
+    from learners.replica.pretrained import pretrained_moments
+
     samples = (asked and normaliser.freeze_after) or 1
     return Pretrained(
         model=model,
         normaliser=dataclasses.replace(normaliser, freeze_after=samples),
-        moments=plugins.load(f"{SOURCES}:pretrained_moments", KEY)(path),
+        moments=pretrained_moments(path),
         source=source,
     )
 

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from learners.reducers import NAMES
+from learners.reducers.tolerance import with_tolerance
 from workflow import plugins
 from workflow.averaging.traits import TOLERANCES, RuleTraits
 from workflow.config.schema import ReducerConfig
@@ -24,7 +26,6 @@ def build_rule(reducer: ReducerConfig) -> Rule:
     if stated is None:
         rule = _build(reducer.rule)
     else:
-        with_tolerance = plugins.load(f"{RULES}.tolerance:with_tolerance", "reducer.rule")
         rule = with_tolerance(_build(_completed(reducer.rule, stated)), stated)
     if reducer.momentum and RuleTraits.of(rule).of_sums:
         raise ConfigError(
@@ -47,12 +48,11 @@ def _completed(spec: Any, max_byzantine: int) -> Any:
 
 
 def _build(spec: str | PlugIn) -> Rule:
-    names = plugins.load(f"{RULES}:NAMES", "reducer.rule")
     if isinstance(spec, str) and ":" not in spec:
-        if spec not in names:
+        if spec not in NAMES:
             raise ConfigError(
                 f"reducer.rule: '{RULES}' has no "
-                f"{plugins.show(spec)}.{plugins.suggest_name(spec, names)} To set a rule's fields, "
+                f"{plugins.show(spec)}.{plugins.suggest_name(spec, NAMES)} To set a rule's fields, "
                 f"write {{use: package.module:Name, ...}}."
             )
         spec = f"{RULES}:{spec}"
@@ -62,7 +62,7 @@ def _build(spec: str | PlugIn) -> Rule:
         rule = plugins.build(spec, "reducer.rule")
     if not callable(rule) or isinstance(rule, type):
         raise ConfigError(
-            f"reducer.rule: '{spec}' is not a rule (k, d) -> (d,). Use one of {', '.join(names)}, "
+            f"reducer.rule: '{spec}' is not a rule (k, d) -> (d,). Use one of {', '.join(NAMES)}, "
             "or {use: package.module:Name, ...}."
         )
     return rule  # type: ignore[no-any-return]

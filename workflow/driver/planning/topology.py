@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 
-from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct
 from workflow.averaging.traits import RuleTraits, SelfDividingReducer, reduces_by_column
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Rule
 from workflow.types import Array, Update
-
-STANDARD_LEARNER = "learners.learner:TorchLearner"
 
 
 @runtime_checkable
@@ -78,6 +75,8 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
     stages = config.learners.stages
     if stages is None:
         return
+    from learners.learner import TorchLearner
+
     asked = config.reducer
     settings = {
         "a reducer.rule other than mean": not RuleTraits.of(rule).of_sums,
@@ -86,7 +85,7 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
         "reducer.compression": asked.compression is not None,
         "reducer.averaging": asked.averaging not in ("Cheapest", "Direct"),
         "reducer.attacks": bool(asked.attacks),
-        "learners.use": learner is not plugins.load(STANDARD_LEARNER, "learners.use"),
+        "learners.use": learner is not TorchLearner,
         "learners.attacks": bool(config.learners.attacks),
     }
     given = (setting for setting, is_set in settings.items() if is_set)
@@ -101,7 +100,9 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
             f"replay.micro_batches is {config.parts}, but each of the {config.learners.count} "
             "pipelines (learners.count) needs at least one."
         )
-    plugins.load("learners.stages.checks:check_model", "learners.stages")(model, optimizer, stages)
+    from learners.stages.checks import check_model
+
+    check_model(model, optimizer, stages)
 
 
 def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Literal, Protocol
 
 import numpy as np
 
-from workflow import plugins, streams
+from workflow import streams
 from workflow.abilities.transform_abilities import supports
 from workflow.ingest.local.offline import find_generations
 from workflow.protocols import Arrival
@@ -24,8 +24,6 @@ from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUEN
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.status import OVER
 from workflow.types import PER_TIME, Array, Frame, Series
-
-ELECTRON_FREQUENCY = "producers.diagnostics:electron_frequency"  # loaded like a plug-in
 
 
 class DescribesSeries(Protocol):
@@ -95,4 +93,6 @@ def _read_plasma_frequency(arrival: Arrival, species: str) -> float:
     frames = arrival.read(arrival.boxes, records)
     if not all(isinstance(frame, Frame) for frame in frames):
         return 0.0
-    return float(plugins.load(ELECTRON_FREQUENCY, "evaluate")(frames, series, species))
+    from producers.diagnostics import electron_frequency
+
+    return float(electron_frequency(frames, series, species))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins, streams
+from workflow import streams
 from workflow.abilities.transform_abilities import parameter_names
 from workflow.config.loader import Config, load_config
 from workflow.config.source import SourceConfig
@@ -49,7 +49,6 @@ from workflow.utils.commands import billow_command
 
 log = logging.getLogger(__name__)
 
-INFER_LAYOUT = "workflow.suggestion.layouts.infer:infer_layout"  # loaded only for plain arrays
 UNUSED_SECTIONS = ("transforms={chain: [{}]}", "learners={model: {}, optimizer: {}}")
 DICT = "<config "  # begins the name of one without a file
 UNUSED_KEYS = ("validation", "reducer", "faults")  # which may refer to those sections
@@ -172,8 +171,10 @@ def layout_of(
     engine = detect_engine(path)
     if is_openpmd(path, engine) is not False or _fits(declared, series, chain):
         return assumed
+    from workflow.suggestion.layouts.infer import infer_layout  # only plain arrays need it
+
     try:
-        layout: SourceLayout = plugins.load(INFER_LAYOUT, "layout")(path, engine).layout
+        layout = infer_layout(path, engine).layout
     except ConfigError as e:
         if _fits(assumed, series, chain):
             return assumed

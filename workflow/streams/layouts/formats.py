@@ -8,16 +8,15 @@ import warnings
 from contextlib import closing, suppress
 from itertools import filterfalse, islice
 from pathlib import Path
-from pkgutil import resolve_name
 
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.engines import (
-    FORMATS,
     NEVER_OPENPMD,
 )
 from workflow.streams.files.libraries import VTK_CONTAINERS, library_engine, xarray_engine
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import engine_of_content
+from workflow.streams.layouts.npy_store import NpyStore, TensorStore
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import FileStore
 from workflow.streams.layouts.xarray_store import XarrayStore, variables_of
@@ -39,16 +38,32 @@ def open_store(path: Path, *, growing: bool = False) -> FileStore:
     """
     engine = engine_of_content(path) or ("npy" if path.suffix == ".npy" else library_engine(path))
     try:
-        name = FORMATS[engine or "hdf5"].store or FORMATS["hdf5"].store
-        options = {"growing": growing} if name == FORMATS["hdf5"].store else {}
-        store: FileStore = resolve_name(f"{__package__}.{name}")(path, **options)
-        return store
+        return _open(path, engine, growing=growing)
     except ImportError as e:
         raise missing_package(path, e.name or "") from e
     except ConfigError:
         raise
     except Exception as e:  # the libraries map damage to many exception types
         raise DataError(f"{path} cannot be read: {e}. Check that it is complete.") from e
+
+
+def _open(path: Path, engine: str | None, *, growing: bool) -> FileStore:
+    """Import only the library of the file's own format."""
+    if engine in ("npy", "torch"):
+        return NpyStore(path) if engine == "npy" else TensorStore(path)
+    if engine == "xarray":
+        return open_with_xarray(path)
+    if engine == "zarr":
+        from workflow.streams.layouts.zarr_store import ZarrStore
+
+        return ZarrStore(path)
+    if engine == "netcdf":
+        from workflow.streams.layouts.netcdf_store import NetcdfStore
+
+        return NetcdfStore(path)
+    from workflow.streams.layouts.hdf5_store import Hdf5Store
+
+    return Hdf5Store(path, growing=growing)
 
 
 def open_with_xarray(path: Path) -> FileStore:

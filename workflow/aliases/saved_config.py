@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from workflow.compat.tables.config import CONFIG_KEYS
+from workflow.aliases.tables.config import CONFIG_KEYS
 
 
 class SavedSection(dict[str, Any]):
