@@ -17,6 +17,7 @@ from typing import Any
 
 from producers import simulation
 from producers.parallel import halo, hosts, ranks, rendezvous
+from producers.parallel.ranks import CutOff
 from producers.setup import Setup
 from workflow import plugins
 from workflow.errors import BillowError, ConfigError, NodeLost, StreamError, StreamTimeout
@@ -89,7 +90,7 @@ def join(address: str, *, token: str, wait_s: float, progress: ProgressCallback)
         except BaseException as e:
             with contextlib.suppress(StreamError):
                 line.send(
-                    MessageKind.FAILED,
+                    MessageKind.CUT_OFF if isinstance(e, CutOff) else MessageKind.FAILED,
                     (str(e) or type(e).__name__)[: tcp.TEXT // 4].encode(),
                     idle=tcp.timeout_after(hosts.GOODBYE_S, "timed out reporting the failure"),
                 )
@@ -140,7 +141,7 @@ def _connect(
 
     def idle() -> None:
         if line.readable():
-            raise NodeLost(f"the producer {rendezvous.disconnect_reason(line)}")
+            raise rendezvous.disconnection(line, "the producer")
         late()
 
     while (called := rendezvous.accept_host(listener, token, idle)) is None:
@@ -201,7 +202,7 @@ def _await_final_message(line: Connection, error: BillowError | None) -> bool:
     Raises:
         NodeLost: The run failed or the producer disconnected.
     """
-    if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
+    if isinstance(error, NodeLost) and not isinstance(error, CutOff):
         raise error
     patience = (
         tcp.wait_forever if error is None else tcp.timeout_after(hosts.GOODBYE_S, "timed out")
@@ -220,5 +221,5 @@ def _await_final_message(line: Connection, error: BillowError | None) -> bool:
 
 def _check_alarm(watch: hosts.ConnectionMonitor, local: ranks.ProcessRanks) -> None:
     if watch.alarm.is_set():
-        raise NodeLost(f"{halo.CUT_OFF} the producer")
+        raise CutOff("is disconnected from the producer")
     local.rest(1e-3)

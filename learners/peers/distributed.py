@@ -29,7 +29,13 @@ from torch import Tensor
 
 from learners.peers.capabilities import interfaces_with
 from learners.peers.rendezvous import Rendezvous
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
+from learners.peers.transport import (
+    ExchangeFailed,
+    ExchangeTimeout,
+    Messages,
+    Transport,
+    peer_disconnected,
+)
 from workflow.averaging.schemes import GroupSpec
 from workflow.utils.device_errors import is_device_error
 from workflow.utils.processes import run_in_background
@@ -43,12 +49,12 @@ POLL_S = 1e-4
 STUCK_S = 10.0  # longest wait for a call into NCCL before an abort
 
 
-def _failure(what: str, error: Exception) -> Exception:
+def _failure(error: Exception, otherwise: ExchangeFailed) -> Exception:
     """Return a new exception, since the old one's traceback would keep the back end alive."""
     text = f"{type(error).__name__}: {error}"
     if is_device_error(text):  # this learner's own fault
         return RuntimeError(text)
-    return ExchangeFailed(f"{what}: {error}")
+    return otherwise
 
 
 class ProcessGroupTransport(Transport):
@@ -89,7 +95,7 @@ class ProcessGroupTransport(Transport):
         try:
             self._post(send, receive)
         except RuntimeError as e:
-            raise _failure("a peer disconnected", e) from None
+            raise _failure(e, peer_disconnected(e)) from None
 
         def wait() -> Messages:
             self._call(self._finish_oldest)
@@ -106,7 +112,7 @@ class ProcessGroupTransport(Transport):
             with self._using() as backend:
                 self._works.append(backend.allreduce([values], options))
         except RuntimeError as e:
-            raise _failure("a peer disconnected", e) from None
+            raise _failure(e, peer_disconnected(e)) from None
         return self._wait_for_sums
 
     def _wait_for_sums(self) -> None:
@@ -142,7 +148,7 @@ class ProcessGroupTransport(Transport):
 
     def _on_end(self) -> None:
         """Runs in the rendezvous thread once any member, including this one, has left."""
-        self._errors.put(ExchangeFailed("a peer disconnected"))
+        self._errors.put(peer_disconnected())
 
     def _timeout(self) -> timedelta:
         return timedelta(seconds=self.timeout_s + GRACE_S)
@@ -166,7 +172,8 @@ class ProcessGroupTransport(Transport):
                 function()
                 self._errors.put(None)
             except Exception as e:
-                self._errors.put(_failure("cannot reach the other learners", e))
+                unreachable = ExchangeFailed(f"cannot reach the other learners: {e}")
+                self._errors.put(_failure(e, unreachable))
         self._release()  # _open may have finished after close
 
     def _release(self) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from learners.peers.transport import ExchangeFailed, Messages, Transport
+from learners.peers.transport import ExchangeFailed, Messages, Transport, peer_disconnected
 from workflow.averaging.schemes import GroupSpec
 
 
@@ -36,7 +36,7 @@ class InProcessTransport(Transport):
 
         def wait() -> Messages:
             if not all(self.inbox[rank] for rank in self._peers):
-                raise ExchangeFailed("a peer disconnected")
+                raise peer_disconnected()
             received = {rank: self.inbox[rank].popleft() for rank in self._peers}
             for rank, tensors in received.items():
                 if [*map(len, tensors)] != [*map(len, receive.get(rank, ()))]:

@@ -136,7 +136,7 @@ class ShardedPluginAllReduce(PluginAllReduce):
             result = self._call(chunk, arrays)
             if first is None:
                 self._findings[chunk.owners] = result.finding
-                report.problems |= self._reasons(result)
+                report.problems |= self._reasons(result, arrays)
             else:
                 # The unusable gradients remain its own finding, which other replicas must share.
                 failure = result.finding.failure
@@ -149,10 +149,11 @@ class ShardedPluginAllReduce(PluginAllReduce):
     def _digest(self, contribution: Contribution, values: Array) -> str:
         return digest_of({"values": values}) if contribution.digest else ""
 
-    def _reasons(self, result: PluginResult) -> dict[str, str]:
-        """Return why the class left gradients out, as far as it says."""
+    def _reasons(self, result: PluginResult, arrays: Sequence[Array]) -> dict[str, str]:
+        """Return why the class left finite gradients out, as far as it says."""
         suspects = result.metrics.get("suspects", {})
-        names = [self._inputs[i].name for i in result.finding.unusable]
+        finite = (i for i in result.finding.unusable if np.isfinite(arrays[i]).all())
+        names = [self._inputs[i].name for i in finite]
         return {name: suspects[name] for name in names if name in suspects}
 
     def _inner_products(

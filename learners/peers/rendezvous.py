@@ -17,7 +17,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout
+from learners.peers.transport import ExchangeTimeout, peer_disconnected
 from workflow.averaging.schemes import GroupSpec
 from workflow.errors import BillowError, StreamTimeout
 from workflow.utils import tcp
@@ -87,7 +87,7 @@ class Rendezvous(Store):
 
     def raise_if_ended(self) -> None:
         if self.ended:
-            raise ExchangeFailed("a peer disconnected")
+            raise peer_disconnected()
 
     def close(self) -> None:
         with self._changed, suppress(OSError):

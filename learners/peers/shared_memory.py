@@ -20,7 +20,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
+from learners.peers.transport import (
+    ExchangeFailed,
+    ExchangeTimeout,
+    Messages,
+    Transport,
+    peer_disconnected,
+)
 from workflow.averaging.schemes import GroupSpec
 from workflow.utils.memory_files import create_memory_file
 
@@ -78,7 +84,7 @@ class SharedMemoryTransport(Transport):
                 link.settimeout(self.timeout_s)
                 link.connect(endpoints[peer])
                 if not _same_user(link):  # someone else has taken the address of a dead peer
-                    raise ExchangeFailed("a peer disconnected")
+                    raise peer_disconnected()
                 link.send(RANK.pack(group.rank) + group.secret)
                 socket.send_fds(link, [b"m"], [read_only.fileno()])
                 self._poll.register(link, select.POLLHUP)
@@ -101,7 +107,7 @@ class SharedMemoryTransport(Transport):
         ready = dict(self._poll.poll(1000 * self.timeout_s))
         self._poll.unregister(link)
         if link.fileno() not in ready:
-            raise ExchangeFailed("a peer disconnected") if ready else TimeoutError()
+            raise peer_disconnected() if ready else TimeoutError()
         return link
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
@@ -131,7 +137,7 @@ class SharedMemoryTransport(Transport):
         self.waiting_for(peer)
         message = self._file >= 0 and self._readable(self._incoming[peer]).recv(length + 1)
         if not message:
-            raise ExchangeFailed("a peer disconnected")
+            raise peer_disconnected()
         if len(message) != length:
             raise ExchangeFailed("a peer sent an unexpected number of tensors")
         memory = self._mapped[peer]
@@ -149,7 +155,7 @@ class SharedMemoryTransport(Transport):
         except TimeoutError:
             raise ExchangeTimeout(f"no response for {self.timeout_s:g} s") from None
         except OSError as e:
-            raise ExchangeFailed(f"a peer disconnected: {e}") from None
+            raise peer_disconnected(e) from None
         finally:
             self.waiting_for(None)
 
@@ -171,7 +177,7 @@ def _map(link: socket.socket) -> Tensor:
     """Map the memory file that a peer passes over its socket."""
     _, files, _, _ = socket.recv_fds(link, 1, 1)
     if not files:
-        raise ExchangeFailed("a peer disconnected")
+        raise peer_disconnected()
     with open(files[0], "rb") as file, warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The given buffer is not writable")
         memory = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from workflow.averaging.blocks import FaultKind
 from workflow.averaging.schemes import GroupSpec
 from workflow.diagnosis import activity
 from workflow.errors import BillowError
@@ -40,9 +41,25 @@ def complete(work: Exchanges[Result]) -> Result:
 class ExchangeFailed(BillowError):
     """A peer disconnected or sent unusable values."""
 
+    kind = FaultKind.EXCHANGE
+
 
 class ExchangeTimeout(ExchangeFailed):
     """A peer did not respond in time."""
+
+    kind = FaultKind.TIMEOUT
+
+
+def peer_disconnected(cause: object = "") -> ExchangeFailed:
+    """Return the error for a peer that has left, usually after a fault that it reports itself."""
+    error = ExchangeFailed(f"a peer disconnected: {cause}" if cause else "a peer disconnected")
+    error.kind = FaultKind.DISCONNECTED
+    return error
+
+
+def fault_kind(error: Exception) -> FaultKind:
+    """Return the kind of an error that was raised during an exchange."""
+    return error.kind if isinstance(error, ExchangeFailed) else FaultKind.EXCHANGE
 
 
 class Transport(ABC):

@@ -37,10 +37,10 @@ from learners.peers.step_checks import StepChecker, StepRefused, gradient_square
 from learners.peers.transport import (
     ExchangeFailed,
     Exchanges,
-    ExchangeTimeout,
     Result,
     Transport,
     exchange_into,
+    fault_kind,
 )
 from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
@@ -461,7 +461,7 @@ class Worker:
         missed_previous = block.queued and self._finished != block.number - 1
         self._finished = None
         if transport is None or missed_previous:
-            return BlockReport(fault=Fault(FaultKind.EXCHANGE, "it has left the group"))
+            return BlockReport(fault=Fault(FaultKind.DISCONNECTED, "it has left the group"))
         self._begin_block(transport, block, idle=not items)
         saving_s = time.perf_counter() - began
 
@@ -739,5 +739,5 @@ def _winners(
 def _exchange_fault(error: Exception) -> Fault:
     if isinstance(error, Disagreement):
         return error.fault
-    kind = FaultKind.TIMEOUT if isinstance(error, ExchangeTimeout) else FaultKind.EXCHANGE
+    kind = fault_kind(error)
     return Fault(kind, f"{type(error).__name__}: {error}"[:1000])  # NCCL gives its cause last

@@ -11,7 +11,7 @@ import torch
 
 from learners.networks import build_network, on_available_device, on_cpu, wants_gpu
 from learners.peers.capabilities import interface_address
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout
+from learners.peers.transport import ExchangeFailed, fault_kind
 from learners.protocols import Model, Optimizer
 from learners.replica.pretrained import load_initial_weights
 from learners.runtime.devices import describe_device
@@ -158,8 +158,7 @@ class StageLearner:
         except Exception as e:
             self.roll_back()
             if isinstance(e, ExchangeFailed | StreamError):
-                late = isinstance(e, ExchangeTimeout)
-                return Fault(FaultKind.TIMEOUT if late else FaultKind.EXCHANGE, str(e))
+                return Fault(fault_kind(e), str(e))
             if isinstance(e, NonFinite | ConfigError | PayloadLost):
                 raise
             if is_device_error(describe_error(e)):  # the driver replaces this actor

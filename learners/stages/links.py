@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout
+from learners.peers.transport import ExchangeTimeout, peer_disconnected
 from workflow.averaging.schemes import GroupSpec
 from workflow.diagnosis import activity
 from workflow.errors import BillowError
@@ -122,7 +122,7 @@ class TcpLinks(Links):
     def poll(self, peer: int) -> dict[str, Tensor] | None:
         with self._changed:
             if self._ended:
-                raise ExchangeFailed("a peer disconnected")
+                raise peer_disconnected()
             self._changed.notify_all()
             return super().poll(peer)
 

@@ -18,17 +18,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from producers.parallel.ranks import Program, Signal
+from producers.parallel.ranks import CutOff, Program, Signal
 from producers.solver import pic
 from producers.solver.layout import DOWN, GUARD, UP
-from workflow.errors import DataError, NodeLost, StreamError
+from workflow.errors import DataError, StreamError
 from workflow.types import Array
 from workflow.utils.tcp import Connection, Idle, MessageKind, exchange
 
 if TYPE_CHECKING:
     from producers.parallel.slots import OutputSlot
-
-CUT_OFF = "is disconnected from"  # marks errors caused by another host's exit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +168,7 @@ def _exchange_halos(rank: int, mine: Sequence[SlabBoundary], kind: MessageKind, 
             idle=idle,
         )
     except StreamError as e:
-        raise NodeLost(f"rank {rank} {CUT_OFF} its neighbour: {e}") from e
+        raise CutOff(f"rank {rank} is disconnected from its neighbour: {e}") from e
     for edge, payload in zip(mine, payloads, strict=True):
         edge.unpack(kind, payload)
 

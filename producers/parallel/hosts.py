@@ -24,10 +24,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NoReturn
 
 from producers.parallel import halo
-from producers.parallel.ranks import ProcessRanks, Program
+from producers.parallel.ranks import CutOff, ProcessRanks, Program
 from producers.parallel.rendezvous import (
     HostGroup,
-    disconnect_reason,
+    disconnection,
     group_full_message,
     host_ranks,
 )
@@ -162,7 +162,7 @@ class MultiHostRanks:
 
     def _heed(self) -> None:
         if self._watch.alarm.is_set():
-            raise NodeLost(f"{halo.CUT_OFF} the other hosts")
+            raise CutOff("is disconnected from the other hosts")
 
     def _look(self) -> None:
         """Raise NodeLost if a host or a local rank has failed."""
@@ -171,7 +171,7 @@ class MultiHostRanks:
 
     def _lose(self, error: BillowError) -> NoReturn:
         """Identify the first failure, stop all ranks and raise NodeLost."""
-        if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
+        if isinstance(error, NodeLost) and not isinstance(error, CutOff):
             self._lost = str(error)
         else:
             why = self._who(str(error)).partition(" The other ranks ")[0].rstrip(".")
@@ -191,8 +191,9 @@ class MultiHostRanks:
         while listening and time.monotonic() < end:
             for line in [candidate for candidate in listening if candidate.readable(0.01)]:
                 name = listening.pop(line)
-                found = f"{name} {disconnect_reason(line)}"
-                if halo.CUT_OFF not in found:
+                error_of_host = disconnection(line, name)
+                found = str(error_of_host)
+                if not isinstance(error_of_host, CutOff):
                     return found
         return found
 

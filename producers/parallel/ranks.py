@@ -43,9 +43,14 @@ log = logging.getLogger(__name__)
 
 SLOTS = 2  # output buffers of each rank
 PARENT_CHECK_S = 0.2
+CUT_OFF_STATUS = 4  # exit code of a rank that has lost its neighbour on another host
 PEER_LOST_STATUS = 3  # exit code of a rank that stopped because its neighbour did
 REASON_S = 1.0  # how long to look for the rank that ended first
 _NO_RESERVE = 0x4000 if os.uname().sysname == "Linux" else 0  # MAP_NORESERVE: commit when touched
+
+
+class CutOff(NodeLost):
+    """A connection has ended because another host has failed."""
 
 
 class Signal(enum.Enum):
@@ -233,6 +238,7 @@ class ProcessRanks:
     def _lose(self, rank: int, why: str = "") -> None:
         """Stop all ranks and raise NodeLost."""
         rank = rank if why else self._first_lost(rank)
+        self._processes[rank].join(REASON_S if why else 0)  # it exits after its report
         code = self._processes[rank].exitcode
         why = why or self._last_words(rank)
         if why:
@@ -246,7 +252,7 @@ class ProcessRanks:
             "stopped. Restart the producer."
         )
         self.close()
-        raise NodeLost(self._lost)
+        raise CutOff(self._lost) if code == CUT_OFF_STATUS else NodeLost(self._lost)
 
     def _first_lost(self, rank: int) -> int:
         """Return the rank whose failure stopped `rank`, or `rank` itself."""
@@ -333,7 +339,7 @@ class _Port:
         except Exception as e:  # report every error to the parent
             kind = "" if isinstance(e, BillowError) else f"{type(e).__name__}: "
             self._report.send_bytes(f"{kind}{e}"[:2000].encode() or b"?")
-            os._exit(1)
+            os._exit(CUT_OFF_STATUS if isinstance(e, CutOff) else 1)
 
     def _handle(self, request: Signal) -> None:
         if request is Signal.MEET:

@@ -23,6 +23,7 @@ from typing import Any
 from llvmlite.binding import get_host_cpu_name
 
 from producers import units
+from producers.parallel.ranks import CutOff
 from producers.settings import SimulationSettings
 from workflow import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
@@ -196,7 +197,7 @@ def _connect(
     def idle() -> None:
         for host in joined:
             if host.line.readable():
-                raise NodeLost(f"{host.name} {disconnect_reason(host.line)}")
+                raise disconnection(host.line, host.name)
         patience()
 
     while below is None or len(outputs) < len(joined):
@@ -270,10 +271,12 @@ def group_full_message(hosts: int) -> str:
     return f"the run already has {hosts} hosts. Increase source.producer.hosts to add more."
 
 
-def disconnect_reason(line: Connection) -> str:
-    """Describe why a control connection became readable, as text to follow the host's name."""
+def disconnection(line: Connection, name: str) -> NodeLost:
+    """Return the error of the host of this name, whose control connection became readable."""
+    patience = tcp.timeout_after(REASON_S, "timed out")
     try:
-        _, reason = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "timed out"))
+        kind, reason = line.receive(MessageKind.FAILED, MessageKind.CUT_OFF, idle=patience)
     except StreamError:
-        return GONE
-    return f"failed: {tcp.decode_text(reason)}"
+        return NodeLost(f"{name} {GONE}")
+    error = CutOff if kind is MessageKind.CUT_OFF else NodeLost
+    return error(f"{name} failed: {tcp.decode_text(reason)}")

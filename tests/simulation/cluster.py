@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from greenlet import getcurrent, greenlet
 
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport
+from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport, peer_disconnected
 from workflow.errors import NodeLost, PayloadLost
 from workflow.process.recipes import invoke
 from workflow.runtime.executor import (
@@ -245,6 +245,9 @@ class SimulatedCluster:
     def shortage(self):
         return ""
 
+    def is_too_small(self):
+        return False
+
     def nodes_lost(self):
         return 0
 
@@ -343,7 +346,7 @@ class SimulatedTransport(Transport):
             cluster.block(lambda: all(inboxes) or closed(), cluster.now + self.timeout_s)
             self.waiting_for(None)
             if closed():
-                raise ExchangeFailed("a peer disconnected")
+                raise peer_disconnected()
             if not all(inboxes):
                 raise ExchangeTimeout("late")
             received = {rank: self.inbox[rank].popleft() for rank in self._peers}

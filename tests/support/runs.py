@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from workflow.config.loader import Config, read_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
+from workflow.state.events import EVENTS
 from workflow.state.journal import read_journal
 from workflow.training import stragglers
 
@@ -125,4 +127,13 @@ def run_in(
             patch.setattr(stragglers, "LEAST_S", stragglers.FIRST_S)
         if on_turn:
             use_single_steps(patch)
-        return Finished(folder, run.go(), run)
+        summary = run.go()
+    assert not (names := unlisted_events(folder)), f"Add {names} to workflow/state/events.py."
+    return Finished(folder, summary, run)
+
+
+def unlisted_events(folder: Path) -> set[str]:
+    """Return the events in a run's journals that the table of events lacks."""
+    files = (file for file in folder.glob("journal/*.jsonl") if file.is_file())
+    text = "".join(file.read_text(errors="replace") for file in files)
+    return set(re.findall(r'"event": ?"([^"]+)"', text)) - EVENTS.keys()

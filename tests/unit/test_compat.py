@@ -232,7 +232,7 @@ def test_old_terms_are_in_no_identifier_outside_the_compatibility_package():
         for file in (ROOT / package).rglob("*.py"):
             code = re.sub(r'(?s)""".*?"""|"[^"\n]*"|#[^\n]*', "", file.read_text(encoding="utf-8"))
             words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", code)}
-            if "compat" not in file.parts:
+            if not {"aliases", "compat"} & {*file.parts}:
                 found |= {f"{file.relative_to(ROOT)}: {word}" for word in words & old_terms}
     in_each_step = {"learners/replay.py: told", "workflow/runtime/executor.py: receipt"}
     assert found == in_each_step  # where no adapter may run

@@ -262,7 +262,8 @@ class FaultKind(enum.Enum):
     FORGED = enum.auto()  # a gradient does not match the digest that won the vote
     DISPUTE = enum.auto()  # the ranks' digests differ
     TIMEOUT = enum.auto()
-    EXCHANGE = enum.auto()  # usually the consequence of another rank's fault
+    EXCHANGE = enum.auto()  # a message or a link was unusable
+    DISCONNECTED = enum.auto()  # the consequence of another fault
 
 
 @dataclass(frozen=True)
@@ -276,9 +277,9 @@ class Fault:
     differing: tuple[int, ...] = ()  # the ranks that sent it other digests than its own
     part: int | None = None  # the micro-batch whose gradient raised the error
 
-    def order(self) -> tuple[int, bool]:
+    def order(self) -> int:
         """Return a sort key that puts causes before their consequences."""
-        return self.kind.value, self.why.endswith("a peer disconnected")
+        return self.kind.value
 
     def is_error(self) -> bool:
         """Return whether the rank raised an exception."""

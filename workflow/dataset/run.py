@@ -204,7 +204,6 @@ class DatasetRun(BaseRun):
     def _supervise(self) -> None:
         with self._validation_lock:
             self._supervise_source()
-        self._heartbeat.turn()
 
     def _finished(self) -> bool:
         if self.closed or self.stop_asked:

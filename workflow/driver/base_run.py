@@ -30,6 +30,7 @@ from workflow.driver.factory import ActorFactory, group_shards, stores_frames
 from workflow.driver.ingest import build_ingest
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.monitoring.caches import CacheStarter
+from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
@@ -393,28 +394,47 @@ class BaseRun(ABC):
         """Restore any checkpoint, set the checkpointer, run `_loop`, and save the result."""
 
     def _loop(self) -> None:
-        """Give every component its turn until the run is over. None of them blocks on Ray."""
+        """Repeat these steps until the run is over. On Ray, only the fourth waits for actors."""
         assert self.checkpointer is not None
         self._heartbeat.by_itself = False
         try:
             while not self._finished():
+                # 1. An inline simulation computes its next output.
                 self._produce()
+
+                # 2. Feed and train, unless the run waits for something that `Phase` names.
                 # Inline, compiling and opening a stream block this thread, so a signal may raise.
                 self._stop.waiting = self.inline and self._nothing_to_save()
-                is_prepared = self._prepare_turn()
-                if is_prepared and self._may_train():
+                self._resize()
+                phase = self._phase()
+                if phase is Phase.TRAIN:
                     self.training.turn()  # the learners need not wait while batches are requested
                     self._feed()
                     if not self._at_step_limit():  # a turn can finish a step without any call
                         self.training.turn()
-                elif not self.checkpointer.awaits_shards():
-                    self._feed(paused=True)
+                elif phase is Phase.DRAW_AHEAD:
+                    self.feed.look_ahead(self.training.steps, 0)
+                    self._feed()
+                elif phase is not Phase.SNAPSHOT:
+                    self._feed(paused=True)  # only what the stall budget cannot hold back
+
+                # 3. Read and transform further outputs, in every phase.
                 self.ingest.turn()
                 self._stop.waiting = False
                 self.meter.turn(waiting=self.training.between_steps())
+
+                # 4. Receive samples, batches and scores, and commit the steps that have finished.
                 self._wait()
+
+                # 5. Save: take the snapshot in the phase SNAPSHOT, once the shards have answered.
                 self.checkpointer.turn()
+
+                # 6. Look for timeouts, lost sources and too many dropped frames.
                 self._supervise()
+
+                # 7. Validate between two blocks, and after a snapshot of the same step.
+                self._start_validations()
+                self._report()
         finally:
             self._heartbeat.by_itself = True
             self.feed.release_snapshot()
@@ -438,14 +458,19 @@ class BaseRun(ABC):
     def _nothing_to_save(self) -> bool:
         return not (self.ingest.iterations or self.training.steps)
 
-    def _prepare_turn(self) -> bool:
-        """Do what must precede further steps, and return whether it is complete."""
-        return True
+    def _resize(self) -> None:  # noqa: B027
+        """Add or remove learners on request."""
 
-    def _may_train(self) -> bool:
-        """Return whether steps may start and batches be drawn, which a due checkpoint forbids."""
+    def _phase(self) -> Phase:
         assert self.checkpointer is not None
-        return not self.checkpointer.due()
+        return self.checkpointer.phase()
+
+    def _start_validations(self) -> None:  # noqa: B027
+        """Start the validation and the callbacks that are due."""
+
+    def _report(self) -> None:
+        """Show that the run is alive."""
+        self._heartbeat.turn()
 
     def _wait(self) -> None:
         """Wait for the results of actors, and pass them to their handlers."""

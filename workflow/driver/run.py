@@ -24,6 +24,7 @@ from workflow.driver.checks.study import check_study
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.telemetry import Telemetry, start_telemetry
+from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.training import build_trainer
@@ -82,6 +83,7 @@ class Run(BaseRun):
         self._past = past
         self._first_step = None if saved is None else saved.facts["step"]
         self._restoring = False
+        self._is_resizing = False
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self._telemetry: Telemetry | None = None
         self.refused = False
@@ -259,32 +261,37 @@ class Run(BaseRun):
             self._on_turn()
         steps.finish()
 
-    def _prepare_turn(self) -> bool:
-        assert self.checkpointer is not None
-        if self.checkpointer.awaits_replay():
-            self.feed.look_ahead(self.training.steps, 0)
-            self._feed()
-        return self._scaler.turn()
+    def _resize(self) -> None:
+        self._is_resizing = not self._scaler.turn()
 
-    def _may_train(self) -> bool:
-        assert self.checkpointer is not None
-        waits = self.checkpointer.compares() or self.callbacks.pending() or self.callbacks.stop
-        return super()._may_train() and not waits
+    def _phase(self) -> Phase:
+        of_checkpoint = super()._phase()
+        if of_checkpoint is not Phase.TRAIN:
+            return of_checkpoint
+        if self.callbacks.pending() or self.callbacks.stop:
+            return Phase.CALLBACKS
+        return Phase.RESIZE if self._is_resizing else Phase.TRAIN
 
     def _supervise(self) -> None:
-        """Do the periodic work: timeouts, recorders, fault injection and validation."""
+        """Do the periodic work: timeouts, recorders, fault injection and telemetry."""
         self.learners.watch()
         self.training.watch()
         self._supervise_source()
         self._faults.turn(self.training.steps)
         if self._telemetry is not None:
             self._telemetry.turn()
-        if self.training.settled():
-            assert self.checkpointer is not None
-            if not self.checkpointer.due():  # score the statistics that the checkpoint gets
-                self._validate(self.training.steps)
-            if not self.checkpointer.compares():  # a comparison may call them itself
-                self.callbacks.watch(self.training.steps, self.feed.moments)
+
+    def _start_validations(self) -> None:
+        """While blocks follow each other without a gap, the engine calls `_validate` instead."""
+        assert self.checkpointer is not None
+        if not self.training.settled():
+            return  # a block is running, so the learners' weights are changing
+        if not self._phase().precedes_snapshot:  # score the statistics that the checkpoint gets
+            self._validate(self.training.steps)
+        if not self.checkpointer.compares():  # a comparison may call them itself
+            self.callbacks.watch(self.training.steps, self.feed.moments)
+
+    def _report(self) -> None:
         if self._heartbeat.due():
             self._heartbeat.turn(self._waiting_for())
         self._on_turn()

@@ -32,7 +32,7 @@ def build_pipeline(
     def start(name: str) -> tuple[ActorHandle, ActorFuture]:
         if name == EVALUATOR:
             return driver.executor.start(name, EVALUATOR, *_evaluator(plan))
-        own = {"index": actor_index(name) % stages.count, **learner_options(config, learner)}
+        own = {"index": actor_index(name) % stages.count, **learner_options(config, StageLearner)}
         return driver.executor.start(name, "learner", StageLearner, _arguments(plan) | own)
 
     names = [f"learner-{i}" for i in range(config.nodes["learner"])]

@@ -160,7 +160,8 @@ def _fewest_learners(plan: Plan) -> int:
 
 def _rule_for(plan: Plan, learners: int) -> Rule:
     """Return the rule with one tolerated fault less for each learner that is gone."""
-    return reduce_tolerance(plan.rule, plan.config.learners.count - learners)
+    rule: Rule = reduce_tolerance(plan.rule, plan.config.learners.count - learners)
+    return rule
 
 
 def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:

@@ -122,7 +122,7 @@ class InferenceActor:
         keep_freed_memory()  # page faults for each prediction's tensors are expensive
         self._predictor = Predictor(**model, recurrent=True)
         about = self._predictor.about
-        stages = self._predictor.chain()
+        stages: Sequence[Any] = self._predictor.chain()
         if self._predictor.memory:  # its state replaces the earlier frames
             stages = [replace(s, history=1) if chains.time_windows([s]) else s for s in stages]
         self._seed = int(about.get("seed", 0))

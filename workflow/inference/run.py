@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from workflow.errors import CheckpointError, ConfigError
 from workflow.inference import layout
@@ -146,7 +147,7 @@ def infer(
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="billow-infer-")))
         weights = _first_weights(model, scratch, settings.follow, screen)
-        arguments = {
+        arguments: dict[str, Any] = {
             "path": weights.file if weights else model.absolute(),
             "trust": (*settings.trust, *(weights.packages if weights else ())),
             "threads": settings.threads,

@@ -334,6 +334,10 @@ class Executor(Protocol):
         """Describe the resources that unstarted actors are waiting for, or return ""."""
         ...
 
+    def is_too_small(self) -> bool:
+        """Return whether the `shortage` lasts until more machines join."""
+        ...
+
     def nodes_lost(self) -> int:
         """Return how many machines of the cluster are known to have died."""
         ...
@@ -479,6 +483,9 @@ class InlineExecutor:
     def shortage(self) -> str:
         return ""
 
+    def is_too_small(self) -> bool:
+        return False
+
     def nodes_lost(self) -> int:
         return 0
 
@@ -556,7 +563,6 @@ class _Raised:
     error: Exception
 
 
-TOO_SMALL = "the run needs"  # begins a `shortage` that lasts until more machines join
 RESULT_TIMEOUT_S = 60.0  # for an actor's result at the end of a run
 
 

@@ -44,7 +44,6 @@ from workflow.errors import (
 from workflow.process.recipes import invoke
 from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
-    TOO_SMALL,
     ActorFuture,
     ActorHandle,
     Calls,
@@ -450,6 +449,7 @@ class RayExecutor:
         self._counted_at = -math.inf
         self._failed = False  # it was raised, and the run is shutting down
         self._shortage = ""
+        self._too_small = False
         self._shortage_at = -math.inf
         self._listed_at = -math.inf
 
@@ -546,8 +546,12 @@ class RayExecutor:
         if due and self._ray_works():
             self._shortage_at = time.monotonic()
             lacks = self.lacks(self._counts)
-            self._shortage = f"{TOO_SMALL} {lacks}" if lacks else self._unscheduled()
+            self._too_small = bool(lacks)
+            self._shortage = f"the run needs {lacks}" if lacks else self._unscheduled()
         return self._shortage
+
+    def is_too_small(self) -> bool:
+        return bool(self.shortage()) and self._too_small
 
     def _unscheduled(self) -> str:
         """Name an unstarted actor whose reservation exceeds what any node has free."""

@@ -19,6 +19,7 @@ from workflow.suggestion.array_ledger import Proposal
 from workflow.suggestion.inventory import Inventory, readable_iterations
 from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.types import Frame
 from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
@@ -180,6 +181,6 @@ def _main_meshes(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]
         on_grid = (lattice and lattice.shape == grid for lattice in lattices)
         if not REFINED.search(name) and all(on_grid):
             (frame,) = iteration.read(corner, [name])
-            if hasattr(frame, "arrays"):
+            if isinstance(frame, Frame):
                 channels[name] = len(stack(frame, [name]))
     return channels, grid

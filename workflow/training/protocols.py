@@ -77,10 +77,12 @@ class ModelTrainer(Trainer, Protocol):
         before_queued_block: Is called with its first step. Validations that it starts see the
             weights before that step, and count only if the running block finishes.
         on_rate: Is called with each step and its learning rate.
+        opposing: Those of the `suspects` that were ever `StepResult.opposing`.
     """
 
     before_queued_block: Callable[[int], None]
     on_rate: Callable[[int, float], None]
+    opposing: set[str]
 
     @property
     def learners(self) -> LearnerGroup: ...
@@ -122,6 +124,7 @@ class StepResult:
         parts: The micro-batch of each gradient, by name.
         losses: Their total losses.
         non_finite: Whether a loss or gradient was NaN or infinite.
+        opposing: The suspects whose gradients were usable, but go against the others.
         events: The (name, fields) of the events that precede that one.
     """
 
@@ -129,6 +132,7 @@ class StepResult:
     parts: Mapping[str, int] = field(default_factory=dict)
     losses: Mapping[str, float] = field(default_factory=dict)
     non_finite: bool = False
+    opposing: tuple[str, ...] = ()
     events: Sequence[tuple[str, Mapping[str, Any]]] = ()
 
 

@@ -38,11 +38,13 @@ class StepRecorder(StepCounters):
         self._history = StepHistory(driver.ledger, budget_bytes=STORE_SHARE * store_bytes)
         self.before_queued_block: Callable[[int], None] = lambda step: None
         self.on_rate: Callable[[int, float], None] = lambda step, rate: None
+        self.opposing: set[str] = set()
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
         update = result.event
         self.suspects |= update["suspects"]
+        self.opposing.update(result.opposing)
         for event, fields in result.events:  # with the time of the step, not of its commit
             self._journal.write(event, **{"t": update["t"], "step": prepared.step, **fields})
             if event == "learner/lr":

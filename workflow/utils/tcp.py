@@ -59,6 +59,7 @@ class MessageKind(enum.IntEnum):
     OUTPUT = 11
     BYE = 12
     FAILED = 13
+    CUT_OFF = 14  # like FAILED, if the sender has only lost its connection to another host
 
 
 def wait_forever() -> None:

@@ -14,6 +14,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack, suppress
+from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -22,7 +23,14 @@ import torch
 
 from learners.peers.links.link_socket import LinkSocket
 from learners.peers.links.striping import CHUNK_BYTES, Chunk, Link, Receiver, Sender
-from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
+from learners.peers.transport import (
+    ExchangeFailed,
+    ExchangeTimeout,
+    Messages,
+    Transport,
+    fault_kind,
+    peer_disconnected,
+)
 from workflow.averaging.schemes import GroupSpec
 from workflow.utils import tcp
 
@@ -52,7 +60,7 @@ class MultiLinkTransport(Transport):
         self._peers = {rank: _Peer(rank) for rank in range(group.size) if rank != group.rank}
         self._events: deque[tuple[str, dict[str, Any]]] = deque()
         self._changed = threading.Condition()
-        self._failure = ""
+        self._failure: ExchangeFailed | None = None
         self._requests: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
         self._tasks = asyncio.TaskGroup()
         self._accepted: set[socket.socket] = set()
@@ -114,7 +122,7 @@ class MultiLinkTransport(Transport):
     def _request(self, function: Callable[[], None]) -> None:
         with self._changed:
             if self._failure:
-                raise ExchangeFailed(self._failure)
+                raise copy(self._failure)
             self._loop.call_soon_threadsafe(self._requests.put_nowait, function)
 
     def _wait(self, finished: Callable[[], bool]) -> None:
@@ -122,11 +130,11 @@ class MultiLinkTransport(Transport):
             if not self._changed.wait_for(lambda: finished() or self._failure, self.timeout_s):
                 raise ExchangeTimeout(f"no response for {self.timeout_s:g} s")
             if self._failure and not finished():
-                raise ExchangeFailed(self._failure)
+                raise copy(self._failure)
 
     # The remaining methods run in the thread. An error in any task ends all of them.
 
-    def _notify(self, failure: str = "") -> None:
+    def _notify(self, failure: ExchangeFailed | None = None) -> None:
         with self._changed:
             self._failure = self._failure or failure
             self._changed.notify_all()
@@ -135,7 +143,10 @@ class MultiLinkTransport(Transport):
         try:
             self._loop.run_until_complete(self._serve())
         except ExceptionGroup as errors:
-            self._notify(str(errors.exceptions[0]) or repr(errors))
+            first = errors.exceptions[0]
+            failure = ExchangeFailed(str(first) or repr(errors))
+            failure.kind = fault_kind(first)
+            self._notify(failure)
         finally:
             for sock in (*self._listeners, *self._accepted):
                 sock.close()
@@ -205,7 +216,7 @@ class MultiLinkTransport(Transport):
         if len(peer.failed_at_s) < len(self._listeners):
             return
         if isinstance(error, ConnectionRefusedError):
-            raise ExchangeFailed(f"a peer disconnected: {error}")
+            raise peer_disconnected(error)
         if time.monotonic() - max(peer.failed_at_s.values()) > UNREACHABLE_S:
             raise ExchangeFailed(f"all links to a peer are down: {error}")
 

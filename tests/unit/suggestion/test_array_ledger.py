@@ -21,7 +21,7 @@ from workflow.suggestion.array_ledger import ROLES
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
 
-pytestmark = pytest.mark.medium
+pytestmark = pytest.mark.slow
 U, TIMES = heat(), 0.5 * np.arange(12)
 BOTH = "Inputs and targets"
 

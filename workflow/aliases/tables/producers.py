@@ -54,6 +54,9 @@ NAMES: dict[str, str] = {
     "producers.parallel.rendezvous:gather": "gather_hosts",
     "producers.parallel.rendezvous:invitation": "join_command",
     "producers.parallel.rendezvous:last_words": "disconnect_reason",
+    "producers.parallel.rendezvous:disconnect_reason": (
+        "workflow.compat.adapters.hosts:disconnect_reason"
+    ),
     "producers.parallel.rendezvous:next_caller": "accept_host",
     "producers.parallel.rendezvous:share": "host_ranks",
     "producers.plots:film": "animate",

@@ -40,6 +40,7 @@ from workflow.driver.checkpoints.divergence import (
 )
 from workflow.driver.checkpoints.snapshot import DataSnapshot, SnapshotWriter
 from workflow.driver.checkpoints.storage import Storage
+from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
@@ -185,7 +186,14 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Return whether training must wait for a comparison with the best checkpoint."""
         return self.best is not None and (self._busy() or self.due())
 
-    def awaits_replay(self) -> bool:
+    def phase(self) -> Phase:
+        if self._awaits_replay():
+            return Phase.DRAW_AHEAD
+        if self.best is not None and self._busy():
+            return Phase.COMPARE
+        return super().phase()
+
+    def _awaits_replay(self) -> bool:
         """Return whether a due comparison waits for replay to draw ahead."""
         if self.best is None or self._feed.pacing.most or not self.due():
             return False
@@ -308,7 +316,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def _can_take(self) -> bool:
         if not self._training.between_steps() or not self._learners.able():
             return False
-        return not (self.awaits_replay() or self._learners.loading())
+        return not self._learners.loading()
 
     def _can_take_final(self) -> bool:
         return bool(self._learners.able())

@@ -26,6 +26,7 @@ from typing import Any, Generic, TypeVar
 
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
+from workflow.driver.phase import Phase
 from workflow.errors import BillowError
 from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
@@ -113,9 +114,11 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         """Return whether a checkpoint is due and none is in progress; new work must then wait."""
         return self._overdue() and not self._busy()
 
-    def awaits_shards(self) -> bool:
-        """Return whether a checkpoint is taken as soon as the replay shards have no call."""
-        return self.due() and self._can_take()
+    def phase(self) -> Phase:
+        """Return what a due checkpoint waits for, or TRAIN if none holds up training."""
+        if not self.due():
+            return Phase.TRAIN
+        return Phase.SNAPSHOT if self._can_take() else Phase.FINISH_STEP
 
     def turn(self) -> None:
         """Take a due checkpoint once no training step or shard call is pending."""
@@ -123,7 +126,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
             must_wait = self._inline and self._overdue()
             if must_wait or self._writing.done():
                 self.wait()
-        if not self.awaits_shards():
+        if self.phase() is not Phase.SNAPSHOT:
             return
         self._due_at = self._due_at or time.monotonic()
         is_taken = self._feed.snapshot_for(self._data.training.steps) is not None

@@ -145,11 +145,13 @@ class Telemetry:
 
     def _watch_suspects(self) -> None:
         """Pass on the learners that newly oppose the others. One rejected gradient is no sign."""
-        suspects = self._run.training.suspects
-        opposing = {name for name, why in suspects.items() if why.startswith("opposes")}
-        for name in () if self._suspects is None else opposing - self._suspects:
-            self._collector.note("learner/suspected", {"learner": name, "why": suspects[name]})
-        self._suspects = opposing
+        training = self._run.training
+        if self._suspects is None:  # those of a resumed checkpoint are no news
+            self._suspects = set(training.suspects)
+        for name in training.opposing - self._suspects:
+            why = training.suspects[name]
+            self._collector.note("learner/suspected", {"learner": name, "why": why})
+            self._suspects.add(name)
 
     def _collect(self) -> None:
         try:

@@ -116,11 +116,11 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
             f"learners.model.{used[0]} needs the frames of transforms.fields:NextStep, and no "
             "later transform that changes what they mean."
         )
-    if fields.get("pushforward") and window.unroll < 2:
+    if window and fields.get("pushforward") and window.unroll < 2:
         raise ConfigError("learners.model.pushforward needs NextStep with an unroll of 2 or more.")
-    if fields.get("segment") and fields["segment"] > window.unroll:
+    if window and fields.get("segment") and fields["segment"] > window.unroll:
         raise ConfigError(f"learners.model.segment exceeds NextStep's unroll of {window.unroll}.")
-    if fields.get("memory") and fields["memory"] + 1 >= window.history:
+    if window and fields.get("memory") and fields["memory"] + 1 >= window.history:
         raise ConfigError(
             f"learners.model.memory of {fields['memory']} needs NextStep with a history of at "
             f"least {fields['memory'] + 2}. A shorter one is better passed as it is."

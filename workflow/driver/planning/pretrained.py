@@ -75,7 +75,7 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
     return Pretrained(
         model=model,
         normaliser=dataclasses.replace(normaliser, freeze_after=samples),
-        moments=pretrained_moments(path),
+        moments=pretrained_moments(path or ""),
         source=source,
     )
 

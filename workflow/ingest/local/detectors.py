@@ -90,8 +90,8 @@ def _read_plasma_frequency(arrival: Arrival, species: str) -> float:
         return 0.0
     if len(series.grid.spacing_m) != 3 and "cell_depth" not in series.attributes:
         return 0.0  # codes disagree on the depth of a 2-D cell
-    frames = arrival.read(arrival.boxes, records)
-    if not all(isinstance(frame, Frame) for frame in frames):
+    frames = [one for one in arrival.read(arrival.boxes, records) if isinstance(one, Frame)]
+    if len(frames) < len(arrival.boxes):
         return 0.0
     from producers.diagnostics import electron_frequency
 

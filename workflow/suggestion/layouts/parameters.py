@@ -45,7 +45,7 @@ def add_parameters(survey: Survey, draft: Draft, layout: SourceLayout) -> None:
             declare(draft.section("parameters"), name, [])
         elif separate:
             draft.tentative.add(declare(draft.section("parameters"), name, []))
-        else:
+        elif name in survey.arrays or not is_constant:
             draft.reasons[name] = CONSTANT if is_constant else DRIFTING
 
 

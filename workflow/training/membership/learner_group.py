@@ -35,7 +35,7 @@ from workflow.errors import (
     StartRefused,
 )
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import TOO_SMALL, ActorFuture, ActorHandle, ProcessInfo, RefList
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo, RefList
 from workflow.training.membership.error_reproducer import ErrorReproducer
 from workflow.training.membership.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.membership.learner_member import LearnerMember as LearnerMember
@@ -221,7 +221,7 @@ class LearnerGroup(LearnerRegistry):
         """Return the number of learners that train, or that can be expected to do so soon."""
         members = [member for member in self.members.values() if member.name not in self.aside]
         starting = [member for member in members if member.starting]
-        if starting and not self._executor.shortage().startswith(TOO_SMALL):
+        if starting and not self._executor.is_too_small():
             earliest = self._dispatcher.now() - LATE_START * self.silent_s
             starting = [member for member in starting if member.created_at < earliest]
         return len(members) - len(starting)

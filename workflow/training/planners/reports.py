@@ -270,8 +270,10 @@ class ReportReader:
 
         suspects = event["suspects"]
         problems = {name: suspects.pop(name, NON_FINITE) for name in shared.rejected}
-        problems |= {name: why for r in reports.values() for name, why in r.problems.items()}
-        non_finite = [name for name, why in problems.items() if why.startswith("non-finite")]
+        opposing = tuple(suspects)
+        other_causes = {name: why for r in reports.values() for name, why in r.problems.items()}
+        non_finite = [name for name in problems if name not in other_causes]
+        problems |= other_causes
         if shared.rejected:
             makers = {name: name for name in names}
             if not voting:
@@ -285,6 +287,7 @@ class ReportReader:
             parts={gradient.name: gradient.part for gradient in inputs},
             losses=ranks.losses,
             non_finite=bool(non_finite or (vote and vote.spoilt)),
+            opposing=opposing,
             events=events,
         )
 
