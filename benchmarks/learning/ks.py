@@ -28,14 +28,14 @@ from workflow.types import Array
 from workflow.utils.processes import PYTHON, python_environment
 
 RATES = {1: 0.02, 4: 0.02}  # by unrolled steps
-SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 6), range(1000, 1032), 50, (10, 30)
+SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 4), range(1000, 1032), 50, (10, 30)
 CHECKED_EVERY = 100  # steps between the untuned models that are compared with the script's
 
 Step = Callable[[Array], Array]
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Return the medians of five seeds, or one seed of single-step training."""
+    """Return the medians of three seeds, or one seed of single-step training."""
     torch.set_num_threads(1)
     test, rows = ks_case.simulate(TEST_SEEDS, HORIZON + 1), []
     for unroll in (1,) if quick else RATES:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -18,36 +18,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-CELLS, LENGTH, SUBSTEPS, WARMUP = 128, 64.0, 4, 50  # outputs are one unit of time apart
-MEMBERS, FRAMES, STEPS, BATCH = 12, 151, 1500, 16
+from benchmarks.learning.ks_solver import FRAMES, trajectory
 
-
-def trajectory(seed: int, frames: int = FRAMES) -> Iterator[dict[str, NDArray[np.float32]]]:
-    """Solve u_t = -u u_x - u_xx - u_xxxx by ETDRK4 (Kassam and Trefethen 2005)."""
-    h, k = 1 / SUBSTEPS, 2 * np.pi * np.fft.rfftfreq(CELLS, LENGTH / CELLS)
-    linear = h * (k**2 - k**4)
-    z = linear[:, None] + np.exp(1j * np.pi * (np.arange(16) + 0.5) / 16)
-    e, e2, ez = np.exp(linear), np.exp(linear / 2), np.exp(z)
-    q = h * ((np.exp(z / 2) - 1) / z).mean(1).real
-    f1 = h * ((-4 - z + ez * (4 - 3 * z + z**2)) / z**3).mean(1).real
-    f2 = h * ((2 + z + ez * (z - 2)) / z**3).mean(1).real
-    f3 = h * ((-4 - 3 * z - z**2 + ez * (4 - z)) / z**3).mean(1).real
-    derivative = -0.5j * k * (np.arange(k.size) <= CELLS // 3)  # with the 2/3 rule
-
-    def flux(v: NDArray[Any]) -> Any:
-        return derivative * np.fft.rfft(np.fft.irfft(v) ** 2)
-
-    v = np.zeros(k.size, complex)
-    v[1:6] = np.random.default_rng(seed).normal(size=(5, 2)) @ np.array([1, 1j]) * CELLS / 8
-    for step in range(WARMUP + frames):
-        if step >= WARMUP:
-            yield {"u": np.fft.irfft(v)[::2].astype(np.float32)}
-        for _ in range(SUBSTEPS):
-            nv = flux(v)
-            a = e2 * v + q * nv
-            na = flux(a)
-            nb = flux(e2 * v + q * na)
-            v = e * v + nv * f1 + 2 * (na + nb) * f2 + flux(e2 * a + q * (2 * nb - nv)) * f3
+MEMBERS, STEPS, BATCH = 12, 1500, 16
 
 
 def simulate(seeds: Sequence[int], frames: int = FRAMES) -> NDArray[np.float32]:
@@ -70,7 +43,7 @@ class Network(nn.Module):
 
 
 def config(seed: int, unroll: int, lr: float) -> dict[str, Any]:
-    """Return the config of Billow's job."""
+    """Return a config with generators as members, rare validations and one checkpoint."""
     here = "benchmarks.learning.ks_case"
     return {
         "name": "ks",
@@ -101,11 +74,20 @@ def config(seed: int, unroll: int, lr: float) -> dict[str, Any]:
     }
 
 
+def job_config(seed: int, unroll: int, lr: float) -> dict[str, Any]:
+    """Return that of Billow's job, with separate programs, and default validation and saving."""
+    settings = config(seed, unroll, lr)
+    command = [sys.executable, "-m", trajectory.__module__, "{seed}"]
+    settings["source"] = {"ensemble": {"command": command, "members": MEMBERS}}
+    del settings["validation"], settings["learners"]["checkpoint_every"]
+    return settings
+
+
 def with_billow(out: str, seed: int, unroll: int, lr: float) -> None:
     """Train while the members run, and leave a run folder."""
     import billow
 
-    billow.run(config(seed, unroll, lr), out=out, inline=True)
+    billow.run(job_config(seed, unroll, lr), out=out, inline=True)
 
 
 def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int) -> None:
@@ -115,7 +97,7 @@ def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int)
     import billow
     from workflow.suggestion.suggest_fields import LOSS, OPTIMIZER, UNET_LR
 
-    settings = config(seed, unroll, lr=0.0)
+    settings = job_config(seed, unroll, lr=0.0)
     learners = settings["learners"]
     learners |= yaml.safe_load(OPTIMIZER.format(lr=UNET_LR))
     learners["model"] |= yaml.safe_load(LOSS.format())
