@@ -169,6 +169,10 @@ class Surrogate(TrainedModel):
 
         return as_module(self)
 
+    def eval(self) -> Surrogate:
+        """Return this model, which always predicts in evaluation mode."""
+        return self
+
     def latest(self) -> Surrogate:
         """Return the model that its run folder has by now, or this one if there is no other."""
         return self if self.follower is None else self.follower.latest()

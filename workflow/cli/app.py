@@ -131,6 +131,8 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     options, rest = parser.parse_known_args(argv)
     if rest and (any(r.startswith("-") for r in rest) or not hasattr(options, "overrides")):
         hint = override_hint(rest) if hasattr(options, "overrides") else ""
+        if options.command is submit.run:
+            hint += "\nPass an option of sbatch with --option, as in --option qos=debug."
         parser.error(f"unrecognized arguments: {' '.join(rest)}{hint}")
     if rest:
         options.overrides = [*options.overrides, *rest]

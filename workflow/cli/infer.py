@@ -13,8 +13,7 @@ from workflow.errors import sanitise_text
 WHAT = "stream a trained model's predictions and anomaly scores"
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
 stream or a recording; if radiation is a separate series, list it second. When a live stream is too
-fast, residual blocks are skipped first, and then outputs are dropped. A run folder or checkpoint
-imports the plug-ins that it names without --trust, so use only those that you trust.
+fast, residual blocks are skipped first, and then outputs are dropped.
 
 examples:
   billow infer khi.safetensors --on unseen.bp5 --out predictions.bp5

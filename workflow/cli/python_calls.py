@@ -17,7 +17,7 @@ from workflow.cli.display.final_block import print_summary
 from workflow.config.loader import Config
 from workflow.driver.checkpoints.resume import LoadedCheckpoint, find
 from workflow.driver.launch import ConfigLike, PathLike, launch
-from workflow.errors import BillowError, RunFailed
+from workflow.errors import BillowError, ConfigError, RunFailed
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings
 from workflow.utils.commands import FROM_PYTHON, spelled
@@ -163,7 +163,7 @@ def evaluate(
     from workflow.evaluation import evaluate as command
 
     return command.evaluate(
-        Path(source).expanduser(),
+        _place_of_model(source),
         _listed(on),
         trained_on=_listed(trained_on),
         out=None if out is None else Path(out).expanduser(),
@@ -173,6 +173,15 @@ def evaluate(
         rollout=rollout,
         trust=plugins.package_names(trust),
     )
+
+
+def _place_of_model(source: object) -> Path:
+    if not isinstance(source, str | os.PathLike):
+        raise ConfigError(
+            f"Expected a run or a path, got a {type(source).__name__}. For a loaded model, pass "
+            "what you gave to load_model."
+        )
+    return Path(source).expanduser()
 
 
 def _listed(data: DataLike) -> list[Path | Mapping[str, Any]]:
@@ -192,5 +201,5 @@ def export(source: PathLike, out: PathLike, **options: Any) -> Path:
     from workflow.cli.export import export_and_print
 
     file = Path(out).expanduser()
-    export_and_print(Path(source).expanduser(), file, options)
+    export_and_print(_place_of_model(source), file, options)
     return file

@@ -157,8 +157,9 @@ def evaluate_fields(
         names = [channel.label for channel in contracts[-1]().channels(names)]
     results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}
     results |= {"cells": weights.describe(cells), "in_training_data": repeated}
-    kept = f" that {_limit(trained.config)} has kept" if simulations is None else ""
-    screen.print(f"{counts.total()} samples{kept}, from {len(counts)} simulation(s)")
+    screen.print(f"{counts.total()} samples, from {len(counts)} simulation(s)")
+    if simulations is None:
+        screen.print(f"These are the run's validation samples. {_limit(config)} limits them.")
     if simulations is None and not (config.validation.data or first.sample.member):
         screen.print("They lie between training outputs, so the scores are optimistic; see --on.")
     if results["cells"]:

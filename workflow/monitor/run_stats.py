@@ -485,7 +485,7 @@ class RunStats:
             self.suspects.update({sanitise(n, 40): "" for n in suspects})
 
     def _excluded(self, event: Event) -> None:
-        self.suspects[_actor_name(event)] = _reason(event)
+        self.suspects[_actor_name(event)] = f"{_reason(event)}, so it was excluded"
 
     def _reduce_skipped(self, event: Event) -> None:
         self.skipped += 1

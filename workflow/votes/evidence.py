@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workflow.errors import ConfigError
-from workflow.votes.ballots import PROVEN, Ballot, BallotFault, ballot_problem
+from workflow.votes.ballots import PROVEN, Ballot, ballot_problem
 from workflow.votes.manifest import Manifest
 from workflow.votes.poll import PollStatus, Verdict, disagreements
 
@@ -154,7 +154,8 @@ class Evidence:
                         digest != verdict.digest
                         and (verdict.part, name, verdict.source) not in close
                     ):
-                        self._exclude(name, step, f"{BallotFault.OUTVOTED.value}, against {agreed}")
+                        why = f"{agreed} learners got another gradient from the same inputs"
+                        self._exclude(name, step, why)
 
     def _exclude_by_disagreements(self, step: int) -> None:
         if step - min(self.pairs.values(), default=step) > self._memory:

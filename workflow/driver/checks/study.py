@@ -63,6 +63,12 @@ def check_study(plan: Plan, length: RunLength, *, resumed: bool = False) -> Sche
     if (ensemble := config.source.ensemble) is not None:
         _check_lists(ensemble)
         _check_inputs(plan, ensemble)
+    if length.steps == 0 and not resumed:
+        log.warning(
+            "The run is expected to take no training step: it has only %s. Give it more data, or "
+            "lower replay.batch_size or learners.count.",
+            counted(length.samples or 0, "training sample"),
+        )
     advice = FIT
     if plan.auto_steps:
         advice = ESTIMATED
