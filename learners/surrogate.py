@@ -40,7 +40,7 @@ from learners.inference.parameters import Named, as_dict, device_of
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
 from learners.inference.self_check import verify, verify_weights
-from learners.inference.trained import TrainedModel, physical_dtype
+from learners.inference.trained import physical_dtype
 from learners.networks import (
     Device,
     load_network,
@@ -62,6 +62,7 @@ from workflow.aliases import canonical_specs
 from workflow.aliases.stored_text import keep_stored_text
 from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
+from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
@@ -97,7 +98,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
-class Surrogate(TrainedModel):
+class Surrogate:
     """A trained model whose input and output arrays are in the units of the run's samples.
 
     Attributes:
@@ -111,11 +112,55 @@ class Surrogate(TrainedModel):
         trust: The packages whose transforms may read a file for it.
     """
 
+    model: Any
+    network: nn.Module
+    about: Mapping[str, Any]
+    examples: Mapping[str, Array]
+    normaliser: Any
+    moments: Mapping[str, Array]
     follower: RunFollower | None = field(default=None, compare=False)
     trust: tuple[str, ...] = field(default=(), compare=False)
 
     def __repr__(self) -> str:
         return describe_model(self, self.parameter_ranges)
+
+    @cached_property
+    def contract(self) -> DataContract:
+        """What is known of the data that the model was trained on."""
+        return DataContract.from_stored(self.about)
+
+    @property
+    def masks(self) -> bool:
+        """Whether the model was trained with invalid cells. Otherwise NaN is not replaced."""
+        in_samples = (flag for name, flag in self.moments.items() if name.endswith("/masked"))
+        return self.contract.masked or any(in_samples)
+
+    @property
+    def device(self) -> torch.device:
+        return next(self.network.parameters()).device
+
+    def dtype(self, name: str) -> Any:
+        """Return the type that an array needs in the units of the samples: float32 or float64."""
+        return physical_dtype(self.normaliser, self.moments, name)
+
+    def normalised(self, name: str, array: Array) -> Array:
+        """Return values of array `name` in the network's units; the name "" has no units."""
+        if self.normaliser is None or not name:
+            return array
+        normal: Array = self.normaliser.normalise(name, array, self.moments)
+        return normal
+
+    def array(self, name: str, tensor: Tensor) -> Array:
+        """Convert a network output for array `name` back to the units of the samples."""
+        array: Array = tensor.detach().cpu().numpy()
+        if self.normaliser is None:
+            return array
+        if ragged.collates(self.model):
+            if f"{name}/mean" not in self.moments:  # such as logits for integer labels
+                return array
+            return ragged.scale("denormalise", self.normaliser, name, array, self.moments)
+        back: Array = self.normaliser.denormalise(name, array, self.moments)
+        return back
 
     @cached_property
     def function(self) -> PhysicalFunction:
