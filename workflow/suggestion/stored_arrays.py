@@ -14,7 +14,7 @@ from workflow.streams.layouts.spec import EDGES, PLACEHOLDER, ArraySpec, SourceL
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import NOT_NUMERIC, Store
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.schema import PATCHES
+from workflow.streams.openpmd.schema import PATCHES, RANK_TABLE
 from workflow.streams.openpmd.series import MADE_ANEW, OF_RECORDS, ROOT_ANEW
 from workflow.streams.vtk.remote import VtkStore
 from workflow.suggestion.layouts.draft import COORDINATE
@@ -25,7 +25,7 @@ from workflow.suggestion.layouts.names import ENCODING
 ATTRIBUTE = "an unused attribute"
 LATE = "not in the outputs from which the layout was inferred"
 OF_AN_ITERATION = re.compile(r"/data/\d+/")
-INTERNAL = re.compile(r"/?(__openPMD|billow|rankTable)", re.I)
+INTERNAL = re.compile(r"/?(__openPMD|billow)", re.I)
 
 
 @dataclass(frozen=True)
@@ -184,7 +184,7 @@ def _of_openpmd(iteration: Iteration) -> Iterator[tuple[str, StoredArray]]:
             continue
         if f"/{PATCHES}/" in name:
             yield name[: name.index(PATCHES)] + PATCHES, StoredArray(reason=COORDINATE)
-        elif name in MADE_ANEW:
+        elif name in MADE_ANEW or name == RANK_TABLE:
             yield name, StoredArray(reason=COORDINATE)
         elif path in variables:
             reason = "not a mesh or a particle record that Billow can read"
