@@ -18,7 +18,7 @@ from learners import surrogate
 from learners.components.distances import Sliced
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
 from learners.inference.fill_values import without_fills
-from learners.inference.function import MissingArray, UnitlessOutput
+from learners.inference.function import UnitlessOutput
 from learners.inference.methods import declared_methods
 from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted
@@ -177,8 +177,15 @@ class Predictor:
         try:
             with deterministic_torch(self._threads):
                 return np.asarray(self._surrogate.encode(batch).mean(axis=0))
-        except MissingArray:
-            return None
+        except DataError as e:
+            if self._lacks_array(batch, e):
+                return None
+            raise
+
+    def _lacks_array(self, batch: Arrays, error: Exception) -> bool:
+        """Return whether an error names a missing array. Only the model knows what it needs."""
+        missing = self._needs - batch.keys()
+        return isinstance(error, DataError) and any(f"'{name}'" in str(error) for name in missing)
 
     def is_sound(self, arrays: Arrays, outputs: Arrays) -> bool:
         """Return whether the outputs are finite, apart from the cells that the input masks."""
@@ -265,9 +272,9 @@ class Predictor:
                 outputs |= {
                     name: _only_sample(array) for name, array in method(batch, seed).items()
                 }
-            except MissingArray:  # only the model knows what each method needs
-                continue
             except (ValueError, RuntimeError, AssertionError) as e:
+                if self._lacks_array(batch, e):
+                    continue
                 if any(spec.get("use") == PATCH for spec in self.about["transforms"]):
                     raise DataError(
                         f"The model was trained with Patch and fails on a whole box: {e} Use the "

@@ -42,10 +42,6 @@ class UnitlessOutput(DataError):
     """An output does not have its array's shape, as when it holds a mean and a variance."""
 
 
-class MissingArray(DataError):
-    """A method of the model needs an array that it was not given."""
-
-
 class PhysicalFunction:
     """Computes with arrays or tensors (samples, ...) by name.
 
@@ -203,7 +199,7 @@ class PhysicalFunction:
             raise self._missing(e.args[0], tensors) from None
 
     def _missing(self, name: str, given: Tensors) -> DataError:
-        return MissingArray(
+        return DataError(
             f"surrogate: the array '{name}' is missing; got {sorted(self.needs & given.keys())}. "
             f"`examples` has samples of it.{self.parameters.advice()}"
         )
