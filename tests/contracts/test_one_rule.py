@@ -1,5 +1,6 @@
 """What is defined in one place reaches all who use it."""
 
+import re
 import sys
 from collections import Counter
 from pathlib import Path
@@ -55,7 +56,8 @@ def test_a_training_step_calls_no_adapter_of_earlier_releases(tmp_path, learners
         counts = Counter()
 
         def note(frame, event, _):
-            if event == "call" and "/workflow/compat/" in frame.f_code.co_filename:
+            file = frame.f_code.co_filename
+            if event == "call" and re.search("/workflow/(aliases|compat)/", file):
                 counts[frame.f_back.f_code.co_qualname] += 1
 
         changes = f"learners.count={learners}", f"limits.steps_after_end={steps}"
