@@ -290,15 +290,14 @@ def _prepare(chain: Sequence[Transform], frame: Frame, seed: int) -> Sample | Fr
 def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:
     """Return whether a sample's inputs may include data from the time of its target."""
     at = next(i for i, stage in enumerate(chain) if chains.time_windows([stage]))
-    parameters = Parameters
-    others = [s for i, s in enumerate(chain) if i != at and not isinstance(s, parameters)]
+    others = [s for i, s in enumerate(chain) if i != at and not isinstance(s, Parameters)]
     extra = {name for stage in others for name in stage.makes()} - set(chain[at].needs())
     later = {record for stage in chain[at + 1 :] for record in stage.needs()}
     source = windows.description
     forcing = set(given_fields(chain[at]))
     if forcing and not source.components:  # an earlier release did not record what varies
         return True
-    for settings in (vars(stage) for stage in chain if isinstance(stage, parameters)):
+    for settings in (vars(stage) for stage in chain if isinstance(stage, Parameters)):
         if settings["time"] and windows.step.tolerance is None:
             return True
         forcing.update(source.varying if settings["names"] is None else settings["names"])

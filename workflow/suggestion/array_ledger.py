@@ -10,6 +10,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from transforms.columns import Columns
+from transforms.fields import Channels, NextStep
+from transforms.graph import Graph
+from transforms.phase_space import PhaseSpace
+from transforms.spectrum import LogSpectrum
+from transforms.subsample import Subsample
 from workflow import plugins
 from workflow.abilities.transform_abilities import optional_records
 from workflow.config.loader import parse
@@ -54,7 +60,8 @@ def account(source: Inventory, proposal: Proposal) -> dict[str, Entry]:
     chain = parse(proposal.text, "the generated config")[0]["transforms"]["chain"]
     records: dict[str, str] = {}
     for names, role in _roles_of_records(chain):
-        records = records | {name: role for name in names if name not in records}
+        for name in names:
+            records.setdefault(name, role)
     parameters = {
         name: TARGETS if spec.get("name") == TARGET else PARAMETERS
         for spec in chain
@@ -91,25 +98,25 @@ def unread_entry(array: StoredArray) -> Entry:
 
 def _roles_of_records(chain: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Iterable[str], str]]:
     """Yield the records that the transforms read. The first role of a record counts."""
-    kinds = [spec["use"].rpartition(":")[2] for spec in chain]
-    for kind, spec in zip(kinds, chain, strict=True):
-        stage = plugins.build(dict(spec), "init")
+    stages = [plugins.build(dict(spec), "init") for spec in chain]
+    is_inversion = any(isinstance(stage, LogSpectrum) for stage in stages)
+    for stage in stages:
         needed, optional = stage.needs(), optional_records(stage)
-        if kind == "NextStep":
+        if isinstance(stage, NextStep):
             yield stage.records, BOTH if stage.history else TARGETS
             yield stage.given, INPUTS
-        elif kind == "Channels":
+        elif isinstance(stage, Channels):
             yield needed, TARGETS if stage.name == TARGET else INPUTS
-        elif kind == "Graph":
+        elif isinstance(stage, Graph):
             yield (f"{stage.points}/position", f"{stage.points}_edges"), COORDINATES
-        elif kind == "Subsample":
+        elif isinstance(stage, Subsample):
             yield (*needed, *optional), WEIGHTS
-        elif kind == "LogSpectrum":
+        elif isinstance(stage, LogSpectrum):
             yield needed, INPUTS
             yield optional, COORDINATES
-        elif kind in ("PhaseSpace", "Columns"):
+        elif isinstance(stage, PhaseSpace | Columns):
             yield (name for name in optional if name.endswith("/positionOffset")), COORDINATES
-            yield (*needed, *optional), TARGETS if "LogSpectrum" in kinds else BOTH
+            yield (*needed, *optional), TARGETS if is_inversion else BOTH
 
 
 def _look_up(path: str, table: Mapping[str, str]) -> str | None:

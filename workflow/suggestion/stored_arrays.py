@@ -12,7 +12,7 @@ import numpy as np
 from workflow.streams.layouts.edges import POLYGON, SIDES
 from workflow.streams.layouts.spec import EDGES, PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
-from workflow.streams.layouts.store import NOT_NUMERIC, Store
+from workflow.streams.layouts.store import NOT_NUMERIC, NUMERIC, Store
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import PATCHES, RANK_TABLE
 from workflow.streams.openpmd.series import MADE_ANEW, OF_RECORDS, ROOT_ANEW
@@ -141,7 +141,7 @@ def _numbers_of(attributes: Mapping[str, Any]) -> list[str]:
 
 
 def _is_numeric(value: object) -> bool:
-    return np.asarray(value).dtype.kind in "biufc"
+    return np.asarray(value).dtype.kind in NUMERIC
 
 
 def _declarations(layout: SourceLayout) -> Iterator[tuple[str, str, dict[str, str]]]:

@@ -442,6 +442,19 @@ def test_a_further_dimension_is_z_only_if_its_name_says_so(tmp_path, name, role)
             infer(path)
 
 
+@pytest.mark.parametrize("growth", [1, 100])
+def test_levels_that_become_channels_get_no_notes_of_an_axis(tmp_path, growth):
+    values = np.stack([U * growth**n for n in range(4)], 1)
+    coordinates = {"lev": [1000.0, 850.0, 500.0, 50.0], "time": TIMES, "lat": Y[::-1], "lon": X}
+    path = write_netcdf(tmp_path / "out.nc", values, "time lev lat lon", **coordinates)
+    subjects = [note.partition(",")[0] for note in infer(path).notes]
+    of_levels = {
+        1: ["lev decreases", "lev is not evenly spaced"],
+        100: ["the scale of u changes along lev"],
+    }
+    assert subjects == [*of_levels[growth], "lat decreases"]
+
+
 def test_a_decreasing_coordinate_keeps_its_range(tmp_path):
     path = write_netcdf(tmp_path / "out.nc", U, time=TIMES, lat=Y[::-1], lon=X)
     inferred = infer(path)

@@ -22,6 +22,7 @@ from workflow.suggestion.layouts.clock import is_time
 from workflow.suggestion.layouts.draft import BY_NAME, COORDINATE, Draft, declare
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import BOOKKEEPING, INPUTS, STEP
+from workflow.types import Array
 
 MIN_CELLS = 8  # of an unnamed vector that is taken for a grid
 
@@ -103,13 +104,23 @@ def add_fields(
             lasting |= _is_input(survey, name) and "trajectory" in axes and "time" not in axes
             declare(draft.section("fields"), name, found[0], static=lasting or (integer and floats))
     for axis, name in coordinates.items():
+        if _is_uneven(survey.arrays[name].decoded):
+            own = [axis if n > 1 else "component" for n in survey.arrays[name].shape]
+            declare(draft.section("fields"), name, own, static=True)
+
+
+def note_coordinates(survey: Survey, draft: Draft) -> None:
+    """Say how the coordinates of the final grid change what the model gets."""
+    for axis, name in draft.section("coordinates").items():
         values = survey.arrays[name].decoded
         if decreases(values):
             draft.notes.append(f"{name} decreases, so the fields are reversed along {axis}")
-        if not uniform_spacing(values) and values.size > 1:
-            own = [axis if n > 1 else "component" for n in survey.arrays[name].shape]
-            declare(draft.section("fields"), name, own, static=True)
+        if _is_uneven(values):
             draft.notes.append(f"{name} is not evenly spaced, so the model gets it as a field")
+
+
+def _is_uneven(coordinate: Array) -> bool:
+    return not uniform_spacing(coordinate) and coordinate.size > 1
 
 
 def _is_input(survey: Survey, name: str) -> bool:

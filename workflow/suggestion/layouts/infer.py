@@ -173,6 +173,7 @@ def _by_names_and_shapes(survey: Survey, axes: list[str] | None) -> Draft:
         grids.add_fields(survey, draft, arrays, main, chosen)
         if axes is None:
             separate_levels(survey, draft, arrays, main)
+        grids.note_coordinates(survey, draft)
     lengths = dict(zip(chosen, survey.arrays[main].shape, strict=True))
     rows = lengths.get("trajectory"), lengths.get("time")
     for name, entry in survey.arrays.items():  # each trajectory may have its own times

@@ -57,9 +57,7 @@ def separate_levels(survey: Survey, draft: Draft, arrays: Mapping[str, Entry], m
             draft.reasons[spec["array"]] = (
                 COORDINATE if spec["array"] == vertical else "the same in all columns"
             )
-            draft.notes = [note for note in draft.notes if not note.startswith(f"{spec['array']} ")]
             del fields[key]
-    draft.notes = [note for note in draft.notes if not note.endswith("along z")]
     draft.notes.append(
         f"{why}, so each level is a channel with its own scale and score; --axes changes that"
     )
