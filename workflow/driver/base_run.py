@@ -192,7 +192,7 @@ class BaseRun(ABC):
             self._note_error(e, describe_error(e))
             log.error("%s", self.reason, exc_info=not is_explained(e), extra=UNLISTED)
         except BaseException as e:  # record it in the summary, then propagate
-            self._set_outcome("failed", repr(e))
+            self._set_outcome("failed", repr(e), type(e).__name__)
             raise
         finally:
             self._stop.waiting = False

@@ -30,7 +30,7 @@ from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
-from workflow.state.liveness import ending_word
+from workflow.state.liveness import ending_kind, ending_word
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled
@@ -72,7 +72,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
 
 def _status(summary: Summary) -> str:
     state, reason = ending_word(summary), summary["reason"]
-    if reason == repr(KeyboardInterrupt()):
+    if ending_kind(summary) == KeyboardInterrupt.__name__:
         return "aborted by a second Ctrl-C, without a complete final checkpoint"
     if summary["status"] == "failed":
         return f"{state}: {reason}"
@@ -151,8 +151,10 @@ def _data(summary: Summary, noun: str) -> Rows:
         parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     yield "data", f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
-    status_explains_drops = "limits.max_dropped" in summary["reason"]
-    for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:
+    for why in list(reasons):
+        if why.removeprefix("dropped: ") in summary["reason"]:  # the status has already quoted it
+            del reasons[why]
+    for outcome in ("dropped", "lost"):
         if text := _reasons(reasons, f"{outcome}: "):
             yield outcome, text
     for name, join in summary["partners"].items():
