@@ -126,6 +126,7 @@ class BaseRun(ABC):
         self.peaks: dict[str, int] = {}
         self.damaged_frames = 0
         self._feed_failed = False
+        self._knows_records = plan.records is not None
         self.restarts = RestartBudget(
             limit=self.config.learners.max_restarts,
             progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
@@ -499,6 +500,9 @@ class BaseRun(ABC):
             if resume.is_external_live_stream(self.plan):
                 resume.count_missed_iterations(self.data_path.driver, self.ingest.in_flight)
             self._saved = None  # free its copy of the replay buffers
+        if not self._knows_records and (records := self.ingest.in_flight.records):
+            self._knows_records = True
+            chains.warn_of_ignored_records(self.plan.chain, records)
         self._watch_drops()
         if self._fixed_set or self._pretrained:
             self._compare_contracts()

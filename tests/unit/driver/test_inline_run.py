@@ -7,8 +7,10 @@ from itertools import accumulate
 import numpy as np
 import pytest
 
+import billow
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
+from workflow.cli.display.final_block import print_summary
 from workflow.errors import ConfigError
 from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import BoxOutcome
@@ -93,7 +95,33 @@ def test_every_box_of_an_inline_run_is_accounted_for(run_small):
     assert json.loads((finished.folder / "summary.json").read_text()) == summary
 
 
-def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_small):
+def two_waves():
+    for step in range(6):
+        yield {"a": np.sin(np.arange(16.0) + step), "input": np.cos(np.arange(16.0) + step)}
+
+
+def test_a_run_warns_of_a_hidden_record_that_only_the_first_output_reveals(tmp_path, capsys):
+    chain = [
+        {"use": "transforms.fields:Channels", "records": ["a"], "name": "input"},
+        {"use": "transforms.fields:Channels", "records": ["input"]},
+    ]
+    network = {"use": "torch.nn:Conv1d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
+    config = {
+        "source": {"producer": {"use": f"{__name__}:two_waves"}},
+        "transforms": {"chain": chain},
+        "replay": {"batch_size": 2},
+        "learners": {
+            "model": {"use": "learners.supervised:Supervised", "network": network},
+            "optimizer": {"use": "torch.optim:SGD", "lr": 0.01},
+        },
+    }
+    run = billow.run(config, out=tmp_path / "run", inline=True)
+    capsys.readouterr()
+    print_summary(run.summary, run.folder)
+    assert capsys.readouterr().out.count("not the stream's record 'input'") == 1
+
+
+def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_small, capsys):
     finished = run_small("transforms.chain.0.particles=2000", inline=True)
     summary = finished.summary
     assert summary["status"] == "failed"  # all of them: that is past limits.max_dropped
@@ -102,6 +130,8 @@ def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_sma
     assert "2000" in summary["reason"]
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert summary["ledger"]["dropped"] >= 20
+    print_summary(summary, finished.folder)
+    assert capsys.readouterr().out.count("short box: 1023 of") == 1
 
 
 @pytest.mark.medium

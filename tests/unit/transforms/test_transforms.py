@@ -14,12 +14,14 @@ import numpy as np
 import pytest
 
 from transforms.edge import Edge
+from transforms.fields import Channels
 from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample, draw
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.streams.openpmd.step import take_warnings
 from workflow.types import Box, Dropped, Frame, Sample, Unit
 
 DATA = Path(__file__).parents[2] / "data"
@@ -433,6 +435,16 @@ def test_a_chain_that_makes_nothing_or_the_same_twice_is_refused():
         chains.check([Subsample(particles=9)], OFFERS)
     with pytest.raises(ConfigError, match="'particles' is produced twice"):
         chains.check([*CHAIN, PhaseSpace(change="never")], OFFERS)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_hidden"),
+    [("a", "input", True), ("input", "input", False), ("a", "b", False)],
+)
+def test_an_output_that_hides_a_record_is_reported(first, second, is_hidden):
+    chain = [Channels(records=(first,), name="input"), Channels(records=(second,))]
+    chains.check(chain, ["a", "b", "input"])
+    assert ("'input' is the output of Channels here" in "".join(take_warnings())) == is_hidden
 
 
 def test_a_sample_has_only_what_the_chain_makes_as_float32_of_its_own():

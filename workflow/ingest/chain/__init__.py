@@ -21,7 +21,7 @@ from workflow.ingest.chain.apply import (
     run,
     stacked,
 )
-from workflow.ingest.chain.checks import check
+from workflow.ingest.chain.checks import check, warn_of_ignored_records
 from workflow.ingest.chain.description import (
     after_window,
     field_arrays,
@@ -77,5 +77,6 @@ __all__ = [
     "stacked",
     "stacks_first",
     "time_windows",
+    "warn_of_ignored_records",
     "with_field_check",
 ]

@@ -34,7 +34,7 @@ def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:
     if available is not None:
         records = sorted(available)
         _check_records(chain, records)
-        _warn_of_unused_weights(chain, records)
+        warn_of_ignored_records(chain, records)
     _check_partial_reads(chain)
     _check_unique_names(chain)
     _check_taken_arrays(chain)
@@ -42,6 +42,12 @@ def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:
     for stage in chain:
         if supports(stage, ChecksPlace):
             stage.check_place(chain)
+
+
+def warn_of_ignored_records(chain: Sequence[Transform], available: Sequence[str]) -> None:
+    """Warn of records that the chain does not read, although the user probably expects it to."""
+    _warn_of_unused_weights(chain, available)
+    _warn_of_hidden_records(chain, available)
 
 
 def _check_records(chain: Sequence[Transform], available: Sequence[str]) -> None:
@@ -76,6 +82,19 @@ def _warn_of_unused_weights(chain: Sequence[Transform], available: Sequence[str]
                     stage_name(stage),
                     f"all particles are drawn alike, but {prefix}{name} may hold their weights. "
                     f"If it does, set `weights: {name}`, and otherwise `by: uniform`.",
+                )
+
+
+def _warn_of_hidden_records(chain: Sequence[Transform], available: Sequence[str]) -> None:
+    """Warn if a stage names a record of the stream, but gets an unrelated array of that name."""
+    for i, maker in enumerate(chain):
+        hidden = set(available).intersection(maker.makes()).difference(maker.needs())
+        for stage in chain[i + 1 :]:
+            for name in sorted(hidden.intersection(stage.needs())):
+                warn_once(
+                    stage_name(stage),
+                    f"'{name}' is the output of {stage_name(maker)} here, not the stream's record "
+                    f"'{name}'. To read the record, rename that output or change the order.",
                 )
 
 
