@@ -11,7 +11,7 @@ import os
 import signal
 import tempfile
 from collections import defaultdict
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -106,7 +106,8 @@ def faults(members: int) -> list[dict[str, Any]]:
                 and event["position"] == 1
                 and event["member"] % KILL_EVERY == KILL_EVERY // 2
             ):
-                os.kill(pids[event["member"]], signal.SIGKILL)
+                with suppress(ProcessLookupError):  # the member may have finished meanwhile
+                    os.kill(pids[event["member"]], signal.SIGKILL)
 
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
         tail = JournalTail(Path(folder))
