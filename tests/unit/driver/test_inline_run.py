@@ -131,7 +131,7 @@ def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_sma
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert summary["ledger"]["dropped"] >= 20
     print_summary(summary, finished.folder)
-    assert capsys.readouterr().out.count("short box: 1023 of") == 1
+    assert capsys.readouterr().out.count("short box") == 1
 
 
 @pytest.mark.medium

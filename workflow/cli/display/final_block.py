@@ -151,10 +151,8 @@ def _data(summary: Summary, noun: str) -> Rows:
         parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     yield "data", f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
-    for why in list(reasons):
-        if why.removeprefix("dropped: ") in summary["reason"]:  # the status has already quoted it
-            del reasons[why]
-    for outcome in ("dropped", "lost"):
+    status_explains_drops = "limits.max_dropped" in summary["reason"]
+    for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:
         if text := _reasons(reasons, f"{outcome}: "):
             yield outcome, text
     for name, join in summary["partners"].items():
