@@ -115,10 +115,11 @@ def test_a_run_warns_of_a_hidden_record_that_only_the_first_output_reveals(tmp_p
             "optimizer": {"use": "torch.optim:SGD", "lr": 0.01},
         },
     }
-    run = billow.run(config, out=tmp_path / "run", inline=True)
-    capsys.readouterr()
-    print_summary(run.summary, run.folder)
-    assert capsys.readouterr().out.count("not the stream's record 'input'") == 1
+    for name in ("first", "second"):  # as in a sweep
+        run = billow.run(config, out=tmp_path / name, inline=True)
+        capsys.readouterr()
+        print_summary(run.summary, run.folder)
+        assert capsys.readouterr().out.count("not the stream's record 'input'") == 1
 
 
 def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_small, capsys):

@@ -18,7 +18,7 @@ from workflow.ingest.chain.description import (
 )
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
-from workflow.streams.layouts.store import warn_once
+from workflow.streams.openpmd.step import StreamWarnings
 
 
 def check(chain: Sequence[Transform], available: Iterable[str] | None) -> None:
@@ -78,8 +78,8 @@ def _warn_of_unused_weights(chain: Sequence[Transform], available: Sequence[str]
             own = [record.removeprefix(prefix) for record in available if record.startswith(prefix)]
             name = likely_weights(own)
             if name is not None and name not in WEIGHTS:
-                warn_once(
-                    stage_name(stage),
+                StreamWarnings(stage_name(stage)).warn(
+                    name,
                     f"all particles are drawn alike, but {prefix}{name} may hold their weights. "
                     f"If it does, set `weights: {name}`, and otherwise `by: uniform`.",
                 )
@@ -91,8 +91,8 @@ def _warn_of_hidden_records(chain: Sequence[Transform], available: Sequence[str]
         hidden = set(available).intersection(maker.makes()).difference(maker.needs())
         for stage in chain[i + 1 :]:
             for name in sorted(hidden.intersection(stage.needs())):
-                warn_once(
-                    stage_name(stage),
+                StreamWarnings(stage_name(stage)).warn(
+                    name,
                     f"'{name}' is the output of {stage_name(maker)} here, not the stream's record "
                     f"'{name}'. To read the record, rename that output or change the order.",
                 )
