@@ -32,6 +32,7 @@ from workflow.runtime.ray_private import fork_server
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
+from workflow.streams.layouts.store import warn_once
 from workflow.streams.openpmd.step import take_warnings
 from workflow.utils.garbage import collection_paused
 from workflow.utils.saved_objects import forget_changeable
@@ -61,6 +62,7 @@ def _planned(
     with ExitStack() as stack:
         stack.callback(forget_changeable)
         take_warnings()  # those of streams that this process has read before
+        warn_once.cache_clear()
         loaded = load_config(config, *overrides)
         if not inline:
             stack.enter_context(fork_server.for_learners(loaded))

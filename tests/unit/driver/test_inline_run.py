@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass
 from itertools import accumulate
 
+import h5py
 import numpy as np
 import pytest
 
@@ -100,14 +101,11 @@ def two_waves():
         yield {"a": np.sin(np.arange(16.0) + step), "input": np.cos(np.arange(16.0) + step)}
 
 
-def test_a_run_warns_of_a_hidden_record_that_only_the_first_output_reveals(tmp_path, capsys):
-    chain = [
-        {"use": "transforms.fields:Channels", "records": ["a"], "name": "input"},
-        {"use": "transforms.fields:Channels", "records": ["input"]},
-    ]
+def final_blocks_of_a_sweep(source, chain, folder, capsys):
+    """Return what each of two runs in one process prints at its end."""
     network = {"use": "torch.nn:Conv1d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
     config = {
-        "source": {"producer": {"use": f"{__name__}:two_waves"}},
+        "source": source,
         "transforms": {"chain": chain},
         "replay": {"batch_size": 2},
         "learners": {
@@ -115,11 +113,34 @@ def test_a_run_warns_of_a_hidden_record_that_only_the_first_output_reveals(tmp_p
             "optimizer": {"use": "torch.optim:SGD", "lr": 0.01},
         },
     }
-    for name in ("first", "second"):  # as in a sweep
-        run = billow.run(config, out=tmp_path / name, inline=True)
+    blocks = []
+    for name in ("first", "second"):
+        run = billow.run(config, out=folder / name, inline=True)
         capsys.readouterr()
         print_summary(run.summary, run.folder)
-        assert capsys.readouterr().out.count("not the stream's record 'input'") == 1
+        blocks.append(capsys.readouterr().out)
+    return blocks
+
+
+def test_a_run_warns_of_a_hidden_record_that_only_the_first_output_reveals(tmp_path, capsys):
+    source = {"producer": {"use": f"{__name__}:two_waves"}}
+    chain = [
+        {"use": "transforms.fields:Channels", "records": ["a"], "name": "input"},
+        {"use": "transforms.fields:Channels", "records": ["input"]},
+    ]
+    blocks = final_blocks_of_a_sweep(source, chain, tmp_path, capsys)
+    assert [block.count("not the stream's record 'input'") for block in blocks] == [1, 1]
+
+
+def test_every_run_of_a_process_warns_of_a_skipped_file(tmp_path, capsys):
+    for step, arrays in enumerate(two_waves()):
+        with h5py.File(tmp_path / f"out_{step}.h5", "w") as file:
+            file["a"] = arrays["a"]
+    (tmp_path / "out_6.h5").write_bytes(b"")
+    source = {"contact": str(tmp_path / "out_*.h5"), "layout": {"fields": {"a": {"axes": ["x"]}}}}
+    chain = [{"use": "transforms.fields:NextStep", "records": ["a"]}]
+    blocks = final_blocks_of_a_sweep(source, chain, tmp_path, capsys)
+    assert [block.count("skipped") for block in blocks] == [1, 1]
 
 
 def test_short_boxes_are_dropped_counted_and_never_fatal_below_the_limit(run_small, capsys):

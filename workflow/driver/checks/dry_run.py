@@ -211,8 +211,8 @@ def _produced(
     seed = Design(config).member(0).seed if config.source.ensemble else config.seed
     iterations = producer.iterations(seed, hosting=Hosting.INLINE)
     try:
-        for frames in iterations:
-            if plan.records is None:
+        for i, frames in enumerate(iterations):
+            if i == 0 and plan.records is None:  # a generator's first output reveals them
                 chains.check(plan.chain, producer.offers())
             stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
             stream.put(frames)

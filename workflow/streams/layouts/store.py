@@ -226,7 +226,7 @@ def uniform_chunks(
 
 @lru_cache(maxsize=4096)
 def warn_once(about: str, text: str) -> None:
-    """Warn of a file or an array, however often this process opens it."""
+    """Warn of a file or an array, however often this process opens it during a run."""
     StreamWarnings(about).warn(text, text)
 
 
