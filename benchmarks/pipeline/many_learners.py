@@ -34,7 +34,7 @@ BATCH = 8
 ROUND = 200  # steps from one checkpoint to the next; the first round is not measured
 STEPS_PER_OUTPUT = 4
 PAUSES, PAUSE_S = 4, 8.0  # in which waiting is measured; the first lets the data path fill up
-NODE_PROCESSES = ("transform", "window", "shard", "relay")
+NODE_PROCESSES = ("transform", "window", "shard")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
 WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
@@ -44,7 +44,6 @@ class Case:
     """The size of a cluster. `learners` and `boxes` are those of one node.
 
     With `paced_as`, steps are stretched as with so many nodes, which tests the subtraction.
-    With `direct`, the driver uses no relays.
     """
 
     nodes: int
@@ -52,22 +51,17 @@ class Case:
     boxes: int = 8
     windows: bool = False
     paced_as: int = 0
-    direct: bool = False
 
     def __str__(self) -> str:
         size = f"{self.nodes} nodes of {self.learners} learners and {self.boxes} boxes"
         if self.paced_as:
             size += f", paced as {self.paced_as}"
-        if self.direct:
-            size += ", without relays"
         return f"{size}, time windows" if self.windows else size
 
 
 CASES = (
     Case(8),
     Case(50),
-    Case(8, direct=True),
-    Case(50, direct=True),
     Case(8, paced_as=50),
     Case(8, learners=16, boxes=16),
     Case(8, boxes=16),
@@ -99,7 +93,7 @@ class MeasuredRun(Run):
     def _make_executor(self) -> Executor:
         case = self.case
         boxes = (case.paced_as or case.nodes) * case.boxes
-        self.cluster = SimulatedNodes(case.nodes, boxes, relayed=not case.direct)
+        self.cluster = SimulatedNodes(case.nodes, boxes)
         return self.cluster
 
 

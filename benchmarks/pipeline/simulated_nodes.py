@@ -1,8 +1,8 @@
 """A cluster of many nodes on one machine, for `many_learners`.
 
-The first node's reader, window actor, replay server and relay are processes of their own. Those of
-the other nodes share one process per kind, and so do all learners. The learners compute nothing,
-and report what the ranks of the collective mean do in steps of 100 ms. The rest is a run's code.
+The first node's reader, window actor and replay server are processes of their own. Those of the
+other nodes share one process per kind, and so do all learners. The learners compute nothing, and
+report what the ranks of the collective mean do in steps of 100 ms. The rest is a run's code.
 
 Two cores cannot do the work of many nodes in real time. The learners then wait for longer than they
 report, so that the data keeps up with them as it would on a cluster.
@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -27,8 +26,8 @@ from learners.peers.worker import Worker
 from workflow.averaging import step_table
 from workflow.averaging.blocks import Block, BlockReport, StepReport
 from workflow.averaging.schemes import GroupSpec
-from workflow.runtime import ray_executor, relays
-from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
+from workflow.runtime import ray_executor
+from workflow.runtime.executor import ActorFuture, ActorHandle
 
 STEP_S = 0.1
 FIRST_NODE = ("transform-0", "window-0", "shard-0")
@@ -85,7 +84,7 @@ class Host:
         self._actors[name] = ray_executor._Actor(factory, arguments)
         return self.about(name)
 
-    def about(self, name: str, *tokens: Any) -> Any:
+    def about(self, name: str) -> Any:
         return self._actors[name].about()
 
     def invoke(self, name: str, order: tuple[Any, ...], *payloads: Any) -> Any:
@@ -106,7 +105,6 @@ class LearnerHost:
         self._learner: Any = None
         self._ends_at: dict[int, float] = {}  # by the number of blocks before it
         self._blocks = Counter[str]()  # that each learner has received
-        self._outcomes = defaultdict[str, relays.Outcomes](relays.Outcomes)  # by learner
 
     async def start(
         self, name: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
@@ -118,7 +116,7 @@ class LearnerHost:
         """Finish no further block."""
         self._is_held = True
 
-    async def about(self, name: str, *tokens: Any) -> Any:
+    async def about(self, name: str) -> Any:
         await self._finish_blocks(name)
         return self._host.about(name)
 
@@ -132,31 +130,10 @@ class LearnerHost:
         await self._finish_blocks(name)
         return result
 
-    async def invoke_once(self, name: str, order: tuple[int, Any], *payloads: Any) -> Any:
-        number, inner = order
-        task = self._outcomes[name].once(
-            number, lambda: asyncio.create_task(self.invoke(name, inner, *payloads))
-        )
-        return None if task is None else await task
-
     async def _finish_blocks(self, name: str) -> None:
         await asyncio.sleep(self._ends_at.get(self._blocks[name] - 1, 0.0) - time.monotonic())
         if self._is_held:
             await asyncio.Event().wait()
-
-
-class RelayHost:
-    """The same for relays."""
-
-    def __init__(self) -> None:
-        self._relays: dict[str, relays.Relay] = {}
-
-    def ready(self, name: str) -> int:
-        self._relays.setdefault(name, relays.Relay())
-        return os.getpid()
-
-    def forward(self, name: str, *arguments: Any) -> Any:
-        return self._relays[name].forward(*arguments)
 
 
 @dataclass(frozen=True)
@@ -177,33 +154,8 @@ def _member(host: Any, name: str, *methods: str) -> SimpleNamespace:
     return SimpleNamespace(**{method: Method(getattr(host, method), name) for method in methods})
 
 
-class CountingRelays(relays.Relays):
-    """Counts each request to a relay as a call, and so each direct copy of a relayed call."""
-
-    def __init__(self, start: Callable[[str], Any], counts: Counter[str]) -> None:
-        super().__init__(start)
-        self._counts = counts
-
-    def send(self, *arguments: Any, **options: Any) -> list[relays.RelayedCall]:
-        self._counts.update(calls=1, objects=1)
-        return super().send(*arguments, **options)
-
-    def send_directly(self, node: ActorHandle, until: relays.RelayedCall | None = None) -> None:
-        unsent = [call for call in self._relayed.get(node, ()) if call.direct is None]
-        super().send_directly(node, until)
-        copies = sum(call.direct is not None for call in unsent)
-        self._counts.update(calls=copies, objects=copies)
-
-    def _busy(self, nodes: Any) -> set[ActorHandle]:
-        busy = super()._busy(nodes)
-        self._counts.update(calls=len(busy), objects=len(busy))  # for their tokens
-        return busy
-
-
 class SimulatedNodes(ray_executor.RayExecutor):
     """Deals actors to `nodes` nodes in turn, as on a cluster. An output has so many `boxes`.
-
-    Unless it is `relayed`, the driver calls each learner directly.
 
     Attributes:
         counts: The driver's "calls", and the "objects" that they return.
@@ -211,36 +163,21 @@ class SimulatedNodes(ray_executor.RayExecutor):
         slowdown: By how much the steps are stretched.
     """
 
-    def __init__(self, nodes: int, boxes: int, *, relayed: bool = True) -> None:
+    def __init__(self, nodes: int, boxes: int) -> None:
         super().__init__(address=None, object_store_mb=512, cpus={}, gpus={})
         self.counts = Counter[str]()
         self.first_node: dict[str, int] = {}
         self._size = nodes
-        self._relayed = relayed
         self.slowdown = max(1.0, boxes / REAL_TIME_BOXES)
         self._hosts = {kind: _start(Host) for kind in ("transform", "window", "shard")}
         self._hosts["learner"] = _start(LearnerHost, self.slowdown, max_concurrency=10_000)
-        self._relay_hosts = [
-            _start(RelayHost, max_concurrency=relays.THREADS * count) for count in (1, nodes)
-        ]
-        self._relays = CountingRelays(self._start_relay, self.counts)
 
     def hold_learners(self) -> None:
         """Leave the run with nothing to do but to wait for its learners."""
         self._hosts["learner"].hold.remote()
 
-    def _start_relay(self, node_id: str) -> Any:
-        relay = _member(self._relay_hosts[node_id != "0"], node_id, "ready", "forward")
-        if node_id == "0":
-            self.first_node["relay"] = ray.get(relay.ready.remote())
-        return relay
-
     def _planned_node(self, shard: int) -> str:
         return str(shard % self._size)
-
-    def _note_node(self, actor: ActorHandle, node_id: str) -> None:
-        if actor.kind == "learner" and self._relayed:
-            self._node_ids[actor] = str(actor_index(actor.name) % self._size)
 
     def start(
         self,
@@ -253,7 +190,7 @@ class SimulatedNodes(ray_executor.RayExecutor):
         host = self._hosts.get(kind)
         if host is None or name in FIRST_NODE:
             return super().start(name, kind, factory, arguments, **options)
-        methods = ["invoke", "about", "invoke_once" if kind == "learner" else "gather"]
+        methods = ["invoke", "about"] if kind == "learner" else ["invoke", "about", "gather"]
         node = ActorHandle(name=name, kind=kind, engine=_member(host, name, *methods))
         reference = host.start.remote(name, factory, dict(arguments))
         return node, ActorFuture(node=node, method="start", reference=reference, payloads=())

@@ -101,14 +101,14 @@ def test_a_changed_group_runs_whole_and_within_the_budget(name):
         "learners/replay.py",
         "workflow/driver/checkpoints/resume.py",
         "workflow/ingest/scheduling/coordinator.py",
-        "workflow/runtime/relays.py",
+        "workflow/runtime/ray_executor.py",
         "workflow/state/checkpoint.py",
         "workflow/training/engine.py",
     ],
 )
 def test_a_change_to_the_core_runs_its_fault_tests_within_the_budget(plan, module):
     chosen = plan([module, "docs/fault-tolerance.md"])
-    names = ("test_kills.py", "test_relays.py", "test_resume.py", "test_schedules.py")
+    names = ("test_kills.py", "test_resume.py", "test_schedules.py")
     faults = [suite for suite in BUDGET.of_kind("slow", "serial") if suite.file.endswith(names)]
     assert (ROOT / module).exists()
     assert len(faults) >= len(names)

@@ -501,25 +501,6 @@ class InlineExecutor:
         self._dead.clear()
 
 
-Calls = Sequence[tuple[ActorHandle, Sequence[Any]]]  # each actor with its arguments
-
-
-@runtime_checkable
-class CallsByNode(Protocol):
-    """An executor that reaches the actors of a node with one message."""
-
-    def call_each(self, method: str, calls: Calls) -> list[ActorFuture]:
-        """See the function `call_each`."""
-        ...
-
-
-def call_each(executor: Executor, method: str, calls: Calls) -> list[ActorFuture]:
-    """Call one method of many actors. The results must be small, and cannot be passed on."""
-    if isinstance(executor, CallsByNode):
-        return executor.call_each(method, calls)
-    return [executor.call(node, method, *arguments) for node, arguments in calls]
-
-
 def result_of(host: Executor, call: ActorFuture) -> Any:
     """Like `Executor.result`, but raise DeviceFailed if the error is that of a learner's GPU."""
     try:

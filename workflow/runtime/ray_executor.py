@@ -46,7 +46,6 @@ from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
-    Calls,
     Exclusion,
     ProcessInfo,
     RefItem,
@@ -74,7 +73,6 @@ from workflow.runtime.ray_private import cluster_node, fork_server
 from workflow.runtime.ray_private.scheduling import on_node
 from workflow.runtime.ray_source import RaySource
 from workflow.runtime.ray_variables import START_S
-from workflow.runtime.relays import FEWEST, Invocation, Outcomes, RelayedCall, Relays
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
 from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_freed_memory
@@ -169,7 +167,6 @@ class _Actor:
             raise
         resume_collection()
         self._heap = _Heap()
-        self._outcomes = Outcomes()
         self._meter = _Meter(name) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather` or other poll
 
@@ -182,22 +179,14 @@ class _Actor:
             misplaced=self._misplaced,
         )
 
-    def invoke_once(self, numbered: tuple[int, Any], *payloads: Any) -> Any:
-        """Like `invoke`, for a relayed call."""
-        number, order = numbered
-        return self._outcomes.once(number, lambda: self.invoke(order, *payloads))
-
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
-        """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`).
-
-        Further payloads are tokens; see `workflow.runtime.relays`.
-        """
+        """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""
         self._heap.tidy()
         method, wait_s, spans, flat, places = order
         if wait_s:
             self._raise_late()
         flat = [pickle.loads(a.data) if isinstance(a, _Serialised) else a for a in flat]
-        for place, payload in zip(places, payloads, strict=False):
+        for place, payload in zip(places, payloads, strict=True):
             flat[place] = payload
         arguments = unflatten(_resolved(flat), spans)
         bound = getattr(self.node, method)
@@ -292,8 +281,10 @@ def _resolved(flat: list[Any]) -> list[Any]:
     return [next(objects) if isinstance(a, ray.ObjectRef) else a for a in flat]
 
 
-def _invocation(method: str, arguments: Sequence[Any], wait_s: float = 0.0) -> Invocation:
-    """Return the arguments of `_Actor.invoke`."""
+def _invocation(
+    method: str, arguments: Sequence[Any], wait_s: float = 0.0
+) -> tuple[tuple[Any, ...], list[Any]]:
+    """Return the `order` and the `payloads` for `_Actor.invoke`."""
     flat, spans = flatten([*map(_serialised_once, arguments)])
     references = [a for a in flat if isinstance(a, ray.ObjectRef)]
     in_store = _in_store(references)
@@ -301,7 +292,7 @@ def _invocation(method: str, arguments: Sequence[Any], wait_s: float = 0.0) -> I
     given = [flat[i] for i in places]  # Ray fetches only top-level references in advance
     for i in places:  # sending the rest as one argument takes a third of the time
         flat[i] = None
-    return Invocation((method, wait_s, spans, flat, places), given)
+    return (method, wait_s, spans, flat, places), given
 
 
 def make_executor(
@@ -438,8 +429,6 @@ class RayExecutor:
         self._local_writer = False
         self._reads_streams = True
         self._helpers = NodeHelpers(self._ray_works)
-        self._relays = Relays()
-        self._node_ids: dict[ActorHandle, str] = {}  # of the learners on a cluster
         self._starting = StartingActors()
         self._starts_checked_at = -math.inf
         self._folder: Path | None = None
@@ -659,7 +648,6 @@ class RayExecutor:
         return node, first_call
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        self._relays.send_directly(node)
         reference = node.engine.about.remote()
         return ActorFuture(node=node, method="start", reference=reference, payloads=())
 
@@ -676,26 +664,9 @@ class RayExecutor:
         remote = node.engine.invoke
         if payloads:
             remote = remote.options(num_returns=1 + payloads)
-        self._relays.send_directly(node)
         refs = remote.remote(order, *given)
         reference, *rest = refs if payloads else (refs,)
-        self._relays.note_direct(node, reference)
         return ActorFuture(node=node, method=method, reference=reference, payloads=tuple(rest))
-
-    def call_each(self, method: str, calls: Calls) -> list[ActorFuture]:
-        self._require_raylet()
-        by_node: dict[str | None, dict[ActorHandle, Sequence[Any]]] = defaultdict(dict)
-        for node, arguments in calls:
-            by_node[self._node_ids.get(node)][node] = arguments
-        futures: list[ActorFuture] = []
-        for node_id, own in by_node.items():
-            if node_id and len(own) >= FEWEST and self._relays.is_ready(node_id, self._ray_works):
-                invocations = {node: _invocation(method, given) for node, given in own.items()}
-                futures += self._relays.send(node_id, method, invocations)
-            else:
-                futures += [self.call(node, method, *given) for node, given in own.items()]
-        by_actor = {future.node: future for future in futures}
-        return [by_actor[node] for node, _ in calls]
 
     def gather(
         self,
@@ -724,9 +695,7 @@ class RayExecutor:
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
-        self._relays.watch()
-        # The calls to a node's learners share a reference, which is slow to hash.
-        refs = [*{id(call.reference): call.reference for call in calls}.values()]
+        refs = [call.reference for call in calls]
         left_s = timeout_s
         while not (done := ray.wait(refs, timeout=min(left_s, REFRESH_S))[0]):
             left_s -= REFRESH_S
@@ -742,21 +711,13 @@ class RayExecutor:
         if not done:
             return []
         there = set(done)
-        completed = [call for call in calls if call.reference in there]
-        for call in completed:
-            if isinstance(call, RelayedCall):
-                self._relays.open(call)
-        return [call for call in completed if call.reference in there]
+        return [call for call in calls if call.reference in there]
 
     def result(self, call: ActorFuture) -> Any:
         self._require_raylet()
         while not self._starting.wait_for(call.node, REFRESH_S):
             self._report_problem()
             self._handle_failed_starts()
-        if isinstance(call, RelayedCall):
-            self._relays.open(call)
-            if call.finished is not None:
-                return call.finished.value
         try:
             value = self._on_store(ray.get, call.reference)
         except ray.exceptions.RayTaskError as e:
@@ -787,9 +748,7 @@ class RayExecutor:
         return value
 
     def _note_node(self, actor: ActorHandle, node_id: str) -> None:
-        """Record where a learner or a replay server runs, which Ray decides if a node is full."""
-        if actor.kind == "learner" and len(self._cluster) > 1:
-            self._node_ids[actor] = node_id
+        """Record where a replay server runs, which Ray decides if its chosen node is full."""
         home = self._homes.get(actor.name)
         if self._alone or actor.kind != "shard" or (home is not None and home.id == node_id):
             return
@@ -942,14 +901,12 @@ class RayExecutor:
         if node in self._placeholders:
             return
         self._helpers.forget(node)
-        self._node_ids.pop(node, None)
         if node.pid is not None and node.host == socket.gethostname():
             try:
                 os.kill(node.pid, signal.SIGKILL)  # a suspended process ignores ray.kill
             except ProcessLookupError:
                 log.debug("%s: its process %d has already exited", node.name, node.pid)
         if not self._ray_lost():
-            self._relays.forget(node)
             ray.kill(node.engine, no_restart=True)
 
     def _report_problem(self) -> None:
@@ -1002,7 +959,6 @@ class RayExecutor:
             for node in [*self._nodes, *self._helpers.all()]:
                 ray.kill(node.engine, no_restart=True)
             self._remove_spilled_samples()
-        self._relays.close()
         self._head.close()
         self._monitor.close()
         if self._advertised:

@@ -13,7 +13,7 @@ from workflow.averaging.blocks import BlockReport, Fault, FaultKind
 from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError, DataError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle, call_each
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.membership.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other ranks to give up, after one has timed out
@@ -264,11 +264,8 @@ class RankGroup:
 
     def _send(self, request: Request, replies: Replies, ranks: Sequence[int]) -> None:
         executor = self._driver.executor
-        calls = [(replies.nodes[rank], request.arguments[rank]) for rank in ranks]
-        if request.steps and not any(request.payloads):
-            replies.calls |= zip(ranks, call_each(executor, request.method, calls), strict=True)
-            return
-        for rank, (node, arguments) in zip(ranks, calls, strict=True):
+        for rank in ranks:
+            node, arguments = replies.nodes[rank], request.arguments[rank]
             payloads = request.payloads[rank] if request.payloads else 0
             replies.calls[rank] = executor.call(node, request.method, *arguments, payloads=payloads)
 

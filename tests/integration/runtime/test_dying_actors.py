@@ -45,7 +45,8 @@ def test_only_objects_in_the_store_are_top_level_arguments(executor):
     small, large = made(executor, maker, 10), made(executor, maker, 10**6)
     pending = executor.call(maker, "make", 20, 0.5, payloads=1).payloads[0]
     payloads = RefList([small, large, pending, small])
-    assert _invocation("sizes", [payloads]).references == [large]
+    _, top_level = _invocation("sizes", [payloads])
+    assert top_level == [large]
     assert executor.result(executor.call(taker, "sizes", payloads)) == [10, 10**6, 20, 10]
 
     never = executor.call(maker, "make", 20, 60.0, payloads=1).payloads[0]

@@ -12,16 +12,15 @@ MEASURE = """
 from benchmarks.pipeline import many_learners
 many_learners.ROUND = 50
 costs = many_learners.measure(many_learners.Case(2), rounds=1)
-assert "relay" in costs and 0 < costs["calls"] < 16, costs
+assert "shard" in costs and 0 < costs["calls"] < 16, costs
 """
 
 
 @pytest.mark.slow
-def test_a_step_of_sixteen_learners_takes_fewer_calls_through_relays():
+def test_a_step_of_sixteen_learners_takes_less_than_one_call_each():
     command = [sys.executable, "-c", MEASURE]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
-    assert "asked directly" not in done.stderr
 
 
 @pytest.mark.slow

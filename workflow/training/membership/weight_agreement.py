@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from workflow.arrays.digests import digest_of_weights
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, call_each
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.membership.learner_registry import LearnerRegistry
 
 log = logging.getLogger(__name__)
@@ -118,9 +118,10 @@ class WeightAgreement:
 
         executor = self._driver.executor
         known = {name: reported[name] for name in asked if name in reported} if shortcut else {}
-        calls = [(learners.members[name].node, ()) for name in asked if name not in known]
-        for call in call_each(executor, "digest", calls):
-            expect(call, partial(on_reply, call.node.name))
+        for name in asked:
+            if name not in known:
+                call = executor.call(learners.members[name].node, "digest")
+                expect(call, partial(on_reply, name))
         for name, digest in known.items():
             if shortcut and name in shortcut.awaited:
                 call = executor.about(learners.members[name].node)
