@@ -7,16 +7,16 @@ import math
 import statistics
 import tempfile
 from dataclasses import replace
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 import billow
 from benchmarks.common.rows import row, show
 from workflow import plugins, streams
+from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.evaluation.evaluate import evaluate
 
-CONFIG = Path(str(files("billow") / "configs" / "khi-fields.yaml"))
+CONFIG = EXAMPLES_FOLDER / "khi-fields.yaml"
 SEEDS, UNSEEN_SEEDS = range(1, 6), (1001, 1002, 1003)
 
 

@@ -24,7 +24,6 @@ UNMEASURED = {  # probably a minute or more; remove a name once its duration is 
     "driver_load",
     "ensemble",
     "feed",
-    "fields",
     "gpu_model",
     "hosts",
     "inversion",
