@@ -200,3 +200,23 @@ def test_messages_quote_the_configured_timeout(run_light, tmp_path, monkeypatch)
     with foreign_writer(path):
         hung = json.dumps(run_light(inline=True, text=text, name="hung").summary)
     assert "did not answer within 0.5 s" in hung
+
+
+def test_an_empty_stream_ends_a_resumed_runs_wait_for_a_writer(run_light, tmp_path):
+    path = tmp_path / "theirs.sst"
+    command = [sys.executable, "-c", OPENPMD_WRITER.replace('Count": "2"', 'Count": "1"')]
+    with started(tmp_path, path, 6, "variable_based", "close", command=command):
+        first = run_light(inline=True, text=CONFIG.format(contact=path))
+    assert first.summary["status"] == "ended", first.explain()
+
+    longer = "limits.steps_after_end=7"
+    impatient = "source.stream.open_timeout_s=0.5"
+    with pytest.raises(billow.RunFailed, match="no writer within"):
+        billow.resume(first.folder, longer, impatient, inline=True, out=tmp_path / "alone")
+
+    empty = [sys.executable, "-c", "import billow, sys; billow.Writer(sys.argv[1]).close()"]
+    with started(tmp_path, path, command=empty):
+        resumed = billow.resume(first.folder, longer, inline=True)
+    assert resumed.summary["status"] == "ended"
+    assert resumed.summary["frames_seen"] == first.summary["frames_seen"]
+    assert resumed.summary["training_steps"] == first.summary["training_steps"] + 7
