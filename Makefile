@@ -8,9 +8,8 @@ JOBS ?= 2
 TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
 IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
-NOT_FAST = always or medium or slow or serial
+NOT_FAST = medium or slow or release
 SERIAL_FILES = $(shell grep -rl --include='test_*.py' mark.serial tests)
-IN_PART = $(if $(PART),--part=$(PART))
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 
 .PHONY: run test test-fast test-slow test-all kernels lint docs bench clean
@@ -22,20 +21,18 @@ run: .venv/installed
 test: .venv/installed-test
 	$(MAKE) --no-print-directory --keep-going --jobs=2 lint test-fast
 
-# The markers are in tests/conftest.py. Each test's time goes to build/reports/.
+# The markers are in tests/support/schedule.py. Each test's time goes to build/reports/.
 test-fast: kernels
 	$(PYTEST) --forks $(IN_PARALLEL) -m "not ($(NOT_FAST))" --junitxml=build/reports/fast.xml
 
 test-slow: kernels
-	$(TEST_PYTHON) -m tests.support.schedule
-	$(PYTEST) --budget -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
-	$(PYTEST) --budget --forks $(IN_PARALLEL) -m "($(NOT_FAST)) and not serial" \
+	$(PYTEST) --ci -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
+	$(PYTEST) --ci --forks $(IN_PARALLEL) -m "($(NOT_FAST)) and not serial" \
 		--junitxml=build/reports/slow.xml
 
-# `make test-all PART=2` runs one part. The first also has the linters and the manual.
-test-all: kernels $(if $(filter-out 1,$(PART)),,lint docs)
-	$(PYTEST) $(IN_PART) -m serial $(SERIAL_FILES)
-	$(PYTEST) $(IN_PART) $(IN_PARALLEL) -m "not serial"
+test-all: kernels lint docs
+	$(PYTEST) -m serial $(SERIAL_FILES)
+	$(PYTEST) $(IN_PARALLEL) -m "not serial"
 
 kernels: .venv/installed-test
 	$(TEST_PYTHON) -m tests.support.compile_kernels

@@ -15,9 +15,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 
-pytest_plugins = [
-    f"tests.support.{name}" for name in ("durations", "failures", "forks", "schedule")
-]
+pytest_plugins = [f"tests.support.{name}" for name in ("failures", "forks", "schedule")]
 
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -35,11 +33,7 @@ os.environ["XDG_DATA_HOME"] = str(Path(__file__).parents[1] / "build" / "data")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "medium: takes a few seconds; in every run of CI")
-    config.addinivalue_line("markers", "slow: CI runs it after a change, or when it has its turn")
-    config.addinivalue_line("markers", "always: too long for `make test`, but in every run of CI")
-    config.addinivalue_line("markers", "serial: measures time or memory; like slow, but run alone")
-    config.addinivalue_line("markers", "covers(path): a slow case that runs if this path changes")
+    config.addinivalue_line("markers", "serial: a medium, slow or release test that runs alone")
     config.addinivalue_line("markers", "no_forks: needs new interpreters, even with --forks")
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.command_line import started
 from workflow.cli.app import _benchmarks
 
-pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
+pytestmark = [pytest.mark.release, pytest.mark.no_forks]
 
 NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or OpenFOAM
     "collective",
@@ -17,7 +17,7 @@ NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or OpenFOAM
     "two_hosts",
 }
 TAKE_MINUTES = {"attack", "box_turns", "diagnosis", "stages", "whole_job"}
-UNMEASURED = {  # probably a minute or more; remove a name once its duration is recorded
+UNMEASURED = {  # probably a minute or more
     "all_reduce",
     "density",
     "deploy",
@@ -44,11 +44,7 @@ UNMEASURED = {  # probably a minute or more; remove a name once its duration is 
     "workflow",
 }
 LEFT_OUT = NEED_A_SPECIAL_MACHINE | TAKE_MINUTES | UNMEASURED
-CASES = [
-    pytest.param(name, marks=pytest.mark.covers(f"{module.replace('.', '/')}.py"))
-    for name, module in _benchmarks().items()
-    if name not in LEFT_OUT
-]
+CASES = [name for name in _benchmarks() if name not in LEFT_OUT]
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -18,7 +18,7 @@ from workflow.drill.session import DrillOptions, run_drill
 from workflow.driver.folder import make_run_folder
 from workflow.state.journal import read_journal
 
-pytestmark = [pytest.mark.slow, pytest.mark.serial]
+pytestmark = [pytest.mark.release, pytest.mark.serial]
 
 
 @pytest.fixture

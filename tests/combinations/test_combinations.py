@@ -15,7 +15,7 @@ import billow
 from tests.combinations.features import CHECKPOINT_EVERY, Features, config_of, draw, write
 from tests.combinations.reference import SPEED, Reference, assert_close, vrmse
 from tests.combinations.user_code import StoppingAdam
-from tests.support.unchanged import commit_number
+from tests.support.checkout import commit_number
 from workflow.cli.app import main
 from workflow.monitor.run_data import RunData
 

@@ -15,7 +15,7 @@ from tests.support import entries
 from tests.support.entries import KINDS
 from workflow.cli.app import main
 
-pytestmark = [pytest.mark.medium, pytest.mark.covers("learners/inference", "learners/surrogate.py")]
+pytestmark = pytest.mark.medium
 
 
 def in_python(model, frames, inputs, keywords, history):

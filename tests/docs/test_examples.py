@@ -25,15 +25,13 @@ from tests.support.slurm_site import wait_for
 from workflow.driver.launch import load_plan
 from workflow.state.journal import read_journal, run_file
 
-pytestmark = pytest.mark.slow
-
 TUTORIAL = DOCS / "tutorial.md"
 RUNNABLE = ("sh", "python")
 PLAIN_COMMAND = re.compile(r"(billow|python) [^&|<>;$]+")
 
 # The generated config reference only illustrates syntax; its command is parsed, not run.
 GUIDES = [
-    pytest.param(page, id=name(page), marks=pytest.mark.covers(name(page)))
+    pytest.param(page, id=name(page))
     for page in PAGES
     if page not in (TUTORIAL, DOCS / "config.md")
     and any(language in RUNNABLE for language, _ in followed_blocks(page))
@@ -124,14 +122,14 @@ def rollout_errors(text):
     return {who: float(value) for who, value in re.findall(r"20 steps, (\w+): (\S+)", text)}
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_tutorial_leads_from_the_wheel_to_a_live_loss_and_a_picture(tutorial):
     folder, _, metrics = tutorial
     assert "billow_loss{" in metrics
     assert (folder / "rollout.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_tutorial_rollout_beats_persistence_as_shown(tutorial):
     """The tutorial's script computes both errors in NumPy, from the solver's own output."""
     real = rollout_errors(tutorial[1][-1])
@@ -139,7 +137,7 @@ def test_tutorial_rollout_beats_persistence_as_shown(tutorial):
     assert real == pytest.approx(rollout_errors(TUTORIAL.read_text(encoding="utf-8")), abs=0.05)
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_tutorial_shows_the_real_final_block(tutorial):
     (shown,) = (code for _, code in blocks(TUTORIAL) if code.startswith("status "))
     output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
@@ -151,6 +149,7 @@ def test_tutorial_shows_the_real_final_block(tutorial):
     assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", GUIDES)
 def test_guide_runs(page, tutorial, tmp_path):
     shutil.copytree(tutorial[0], tmp_path, dirs_exist_ok=True)
@@ -161,7 +160,7 @@ def test_guide_runs(page, tutorial, tmp_path):
 
 
 @pytest.mark.parametrize("code", FRAGMENTS)
-@pytest.mark.always
+@pytest.mark.medium
 def test_config_fragment_is_valid(code):
     example = "khi-fields.yaml" if "transforms.fields" in code else "khi-laptop.yaml"
     config = yaml.safe_load((ROOT / "configs" / example).read_text())

@@ -117,6 +117,7 @@ def test_a_shipped_config_is_requeued_and_ends_like_an_unbroken_run(site):
     assert_nothing_left(site)
 
 
+@pytest.mark.release
 def test_a_job_outlives_its_driver_its_head_its_restart_budget_and_a_neighbour(site):
     bad = ("submit", "light.yaml", "--slurm", "--out", "run")
     assert "Invalid partition name" in site.billow(*bad, "--partition", "absent", code=2)
@@ -144,6 +145,7 @@ def test_a_job_outlives_its_driver_its_head_its_restart_budget_and_a_neighbour(s
     assert_nothing_left(site)
 
 
+@pytest.mark.release
 def test_a_run_finishes_when_a_worker_host_loses_power(site):
     site.environment["RAY_health_check_failure_threshold"] = "2"
     settings = "source.producer.rate_hz=2", "replay.batches_per_sample=4"
@@ -160,6 +162,7 @@ def test_a_run_finishes_when_a_worker_host_loses_power(site):
 
 
 @pytest.mark.skipif(not WARPX, reason="needs warpx.2d")
+@pytest.mark.release
 def test_warpx_on_one_node_trains_learners_on_the_other(site):
     warpx = [WARPX, str(ROOT / "examples/warpx/inputs")]
     site.run("login", *warpx)
@@ -176,6 +179,7 @@ def test_warpx_on_one_node_trains_learners_on_the_other(site):
     assert_nothing_left(site)
 
 
+@pytest.mark.release
 def test_the_job_starts_a_producer_on_two_hosts_and_the_members_of_an_ensemble(site):
     (site.cwd / "small.yaml").write_text(with_numpy_learner(SMALL))
     shared = ("small.yaml", "--nodes", 2, "--cpus", 1, "source.stream.open_timeout_s=200")
@@ -222,6 +226,7 @@ if os.environ["SLURM_PROCID"] == "0":
 
 
 @pytest.mark.parametrize("site", ["nvidia_gpu_env"], indirect=True)
+@pytest.mark.release
 def test_eight_members_and_learners_on_gpus_outlive_a_node(site):
     site.environment = with_stand_in(site.environment)
     site.environment["RAY_health_check_failure_threshold"] = "2"
@@ -251,6 +256,7 @@ def test_eight_members_and_learners_on_gpus_outlive_a_node(site):
 
 
 @pytest.mark.parametrize("site", ["amd_gpu_env"], indirect=True)
+@pytest.mark.release
 def test_amd_gpus_are_divided_between_ranks_and_learners_without_being_asked_for(site):
     site.environment = with_stand_in(site.environment) | {"STAND_IN_MAKE": "amd"}
     (site.cwd / "rank.py").write_text(RANK)
@@ -283,6 +289,7 @@ class Own(Learner):
 """
 
 
+@pytest.mark.release
 def test_an_existing_cluster_with_code_that_only_one_host_has(site):
     site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
     head, url = f"{ADDRESSES['n1']}:6379", f"http://{ADDRESSES['n1']}:8265"
@@ -334,6 +341,7 @@ while True:
 """
 
 
+@pytest.mark.release
 def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
     kit = ("python", "-c", WRITER, "s", 1, '{"spool": "spool"}', "{}")
     writer = site.start("n1", "BILLOW_INTERFACE=eth0", *kit)
@@ -353,6 +361,7 @@ def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
 
 
 @pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")
+@pytest.mark.release
 def test_a_browser_follows_a_job_through_a_proxy_from_the_queue_to_its_end(site):
     def set_nodes(state):
         site.run("login", "scontrol", "update", f"nodename={','.join(NODES)}", *state.split())

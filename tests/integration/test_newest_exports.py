@@ -17,7 +17,7 @@ TESTS = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not UV or platform.machine() != "x86_64", reason="needs uv, on x86-64")
 def test_every_entry_agrees_on_the_newest_pytorch(tmp_path):

@@ -5,7 +5,7 @@ import pytest
 import billow
 from tests.support.command_line import started
 
-pytestmark = [pytest.mark.always, pytest.mark.no_forks]
+pytestmark = [pytest.mark.medium, pytest.mark.no_forks]
 
 EARLY = ("source.producer.first_step=20", "source.producer.last_step=400")  # a shorter simulation
 

@@ -7,16 +7,12 @@ import subprocess
 
 import pytest
 
-from tests.support.unchanged import ROOT, git
+from tests.support.checkout import ROOT, git
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
 OF_THIS_SESSION = ("PYTEST_", "PYTHONPATH", "RAY_")
-PASSES = [
-    pytest.param("oldest", marks=pytest.mark.covers("pyproject.toml")),  # has the lower bounds
-    pytest.param("newest_python", marks=pytest.mark.covers(".ci/versions")),
-    pytest.param("newest_torch", marks=pytest.mark.covers(".ci/versions")),
-]
+PASSES = ["oldest", "newest_python", "newest_torch"]
 
 
 @pytest.mark.parametrize("name", PASSES)

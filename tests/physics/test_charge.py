@@ -29,7 +29,7 @@ SPECIES = (
 LIMIT = {"float32": 1e-5, "float64": 1e-12}
 GRIDS = {"2D": (12, 14), "3D": (6, 12, 5)}
 OMEGA_DT, PER_CELL = 0.1, 10
-GRID_CASES = ["2D", pytest.param("3D", marks=pytest.mark.slow)]  # 3-D compiles six more kernels
+GRID_CASES = ["2D", pytest.param("3D", marks=pytest.mark.release)]  # 3-D compiles six more kernels
 
 
 def hot(grid, dtype, shape, slabs):

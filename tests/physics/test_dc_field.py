@@ -23,7 +23,7 @@ from producers.shear import Perturbation
 from producers.solver.pic import Pusher
 from workflow.types import Hosting
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 NX, NY, CELL_M = 20, 56, 187e-9  # one wavelength, fastest, of 0.11 c/omega_pe cells
 GAMMA = 1.021  # the default

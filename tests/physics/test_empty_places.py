@@ -7,7 +7,7 @@ from producers.solver import pic
 from producers.solver.layout import LANES
 from tests.support.sources.plasma import field, lattice, make, particles, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SPECIES = (pic.Species(name="e", charge=-1.0, mass=1.0),)
 

@@ -9,7 +9,7 @@ import pytest
 from producers.solver import pic
 from tests.support.sources.plasma import energy, make, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize("shape", list(pic.Shape))

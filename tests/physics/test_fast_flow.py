@@ -20,7 +20,7 @@ from producers.solver.pic import Shape
 from tests.support.sources.plasma import field, lattice, make, put
 from tests.support.sources.shear_wave import FASTEST, PROTONS, ratio, wavenumber
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize(("gamma", "shape"), [(1.5, Shape.CIC), (1.3, Shape.TSC)])

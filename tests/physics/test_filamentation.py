@@ -18,7 +18,7 @@ from producers.shear import Perturbation
 from workflow.errors import ConfigError
 from workflow.types import Hosting
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def theory(k, gamma):

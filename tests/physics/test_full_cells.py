@@ -6,7 +6,7 @@ import pytest
 from producers.solver import pic
 from tests.support.sources.plasma import make, particles, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SPECIES = (pic.Species(name="e", charge=-1.0, mass=1.0),)
 EACH, STEPS, AIM = 20, 30, 14  # all of them are in cell AIM after that many steps

@@ -24,7 +24,7 @@ from tests.support.sources.shear_wave import (
     wavenumber,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize("mass_ratio", [PROTONS, PAIRS])

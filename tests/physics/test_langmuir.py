@@ -67,7 +67,7 @@ def test_the_plasma_frequency_has_the_factor_of_the_grid(cells, dtype, shape):
 
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("axis", [0, 1, 2])
-@pytest.mark.slow
+@pytest.mark.release
 def test_in_three_dimensions_it_has_the_same_factor_along_every_axis(axis, shape):
     grid, per_cell = np.full(3, 4), np.ones(3, int)
     grid[axis], per_cell[axis] = 8, 16

@@ -18,7 +18,7 @@ import pytest
 from producers.solver import pic
 from tests.support.sources.plasma import field, make, particles, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

@@ -24,7 +24,7 @@ from producers import shear
 from producers.solver import pic
 from tests.support.sources.plasma import field, lattice, make, mode, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 GAMMA, STEP, NZ, SEED = 1.2, 0.5, 32, 1e-6
 SPECIES = (

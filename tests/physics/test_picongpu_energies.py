@@ -26,7 +26,7 @@ from producers.units import EPS0, C
 from tests.support.sources.plasma import put
 from workflow.types import Hosting
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DATA = Path(__file__).parents[1] / "data"
 NAMES = {"B/z": "Bz_J", "E/x": "Ex_J", "E/y": "Ey_J"}

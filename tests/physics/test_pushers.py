@@ -47,7 +47,7 @@ def rotation_gamma(pusher, gamma, tau, along):
 @pytest.mark.parametrize("grid", [(8, 8), (8, 8, 8)])
 @pytest.mark.parametrize("axis", [0, 1, 2])
 @pytest.mark.parametrize(("speed", "along"), [(0.1, 0.0), (2.0, 0.0), (2.0, 1.5)])
-@pytest.mark.slow
+@pytest.mark.release
 def test_gyration_is_exact_up_to_the_known_phase(pusher, grid, axis, speed, along):
     turn = 0.4  # w_c dt
     first, second = (axis + 1) % 3, (axis + 2) % 3  # right-handed with the field

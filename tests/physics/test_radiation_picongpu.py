@@ -27,7 +27,7 @@ from producers.radiation import Window
 from producers.shear import Perturbation
 from producers.solver import pic
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DEPTH, PER_CELL = 4, 9
 APART = 12  # columns: a quarter of the wave

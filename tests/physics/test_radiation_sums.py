@@ -29,7 +29,7 @@ from producers.radiation import (
 from tests.support.sources.charges import TOTAL, crowd, expected, field_of, intensity
 from workflow.errors import DataError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DIRECTIONS = ((1, 0, 0), (-1, 0, 0), (0, 1, 0), (0, 0, 1), (0.48, -0.6, 0.64))
 CELL = (1.7, 1.2, 0.9)

@@ -15,7 +15,7 @@ from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from workflow.types import Hosting
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 GRIDS = {"2D": (16, 24), "3D": (6, 16, 5)}
 FIELDS = ("E/x", "E/y", "E/z", "B/x", "B/y", "B/z")

@@ -16,7 +16,7 @@ from producers.solver import pic
 from tests.support.sources.plasma import field, make, put
 from workflow.types import Hosting
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

@@ -15,7 +15,7 @@ from producers.solver import pic
 from producers.solver.pic import Shape
 from tests.support.sources.plasma import field
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 NX, NY, NZ = 16, 24, 4
 

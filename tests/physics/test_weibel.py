@@ -23,7 +23,7 @@ import pytest
 from producers.solver import pic
 from tests.support.sources.plasma import field, lattice, make, mode, put
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 CELLS, STEP = 16, 0.5  # per wavelength; c dt [cells]

@@ -156,7 +156,7 @@ def test_a_compressing_reducer_carries_the_rest():
     assert update.values + left == pytest.approx(mean(VALUES), abs=1e-6)
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "settings",
     [
@@ -192,7 +192,7 @@ class Normalising(Averager):
         return metadata, replace(update, values=update.values / np.float32(metadata["norm"]))
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "settings", [(SPARSE, "reducer.averaging=Ring"), ("reducer.rule=median", "reducer.replicas=3")]
 )

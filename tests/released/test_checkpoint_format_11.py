@@ -15,7 +15,7 @@ from workflow.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(("version", "name", "rules"), [(10, "boxes", 2), (11, "stored", 3)])
 def test_a_run_goes_on_under_its_own_rules(tmp_path, monkeypatch, version, name, rules):
     fixture = Path(__file__).with_name(f"checkpoint-format-{version}") / f"{name}.tar.xz"

@@ -10,7 +10,7 @@ import billow
 UNINTERRUPTED = 0.08934  # held-out loss; the last bits depend on the CPU
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_the_run_ends_like_an_uninterrupted_one(tmp_path):
     with tarfile.open(Path(__file__).parent / "checkpoint-format-4/adaptive.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")

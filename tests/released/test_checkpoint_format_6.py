@@ -14,7 +14,7 @@ from learners.surrogate import export
 from workflow.state.checkpoint import read_metadata
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_it_exports_the_best_average_and_resumes(tmp_path):
     with tarfile.open(Path(__file__).with_name("checkpoint-format-6") / "stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")

@@ -10,7 +10,7 @@ from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import list_checkpoints, read_metadata, verify_checkpoint
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_the_run_ends_like_an_uninterrupted_one(tmp_path):
     with tarfile.open(Path(__file__).with_name("checkpoint-format-8") / "stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")

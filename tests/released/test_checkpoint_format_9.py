@@ -18,7 +18,7 @@ def stored(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_the_run_ends_like_an_uninterrupted_one(tmp_path, begin_under_rules):
     assert read_metadata(list_checkpoints(Path("run"))[0])["format"] == 9
     settings = f"source.contact={tmp_path}/climate.nc", "limits.max_steps=null"

@@ -34,7 +34,7 @@ def stored(request, tmp_path):
     return tmp_path
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize("release", APIS)
 def test_every_name_imports_and_takes_its_arguments(release):
     missing = {}
@@ -47,7 +47,7 @@ def test_every_name_imports_and_takes_its_arguments(release):
     assert missing == {}
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("release", "name"), [(r, name) for r in APIS for name in APIS[r]["flags"]]
 )
@@ -59,7 +59,7 @@ def test_every_flag_exists(release, name, capsys):
     )
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "config", CONFIGS.values(), ids=lambda path: f"{path.parts[-3]}-{path.stem}"
 )
@@ -68,7 +68,7 @@ def test_every_config_is_valid(config, monkeypatch):
     assert command("check", config) == 0
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "stored", [file.parent.name for file in sorted(HERE.glob("*/program.py"))], indirect=True
 )
@@ -101,19 +101,19 @@ def assert_complete(run):
     )  # the last bits depend on the CPU
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_the_run_resumes(stored):
     assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", inline=True))
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize("stored", ["3158c13"], indirect=True)
 def test_the_run_resumes_with_its_former_sampling(stored):
     former = ("transforms.chain.0.by=uniform", "transforms.normaliser.outlier=null")
     assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", *former, inline=True))
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_the_archive_trains_the_same_model(stored):
     overrides = (
         "source.producer=null",

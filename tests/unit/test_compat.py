@@ -46,7 +46,7 @@ def test_module_aliases_point_to_files_and_hide_none():
         assert not (ROOT / f"{old.replace('.', '/')}.py").exists(), old
 
 
-@pytest.mark.always
+@pytest.mark.medium
 def test_every_old_name_is_the_current_object():
     # In a subprocess, because openPMD-api brings its own copy of the ADIOS2 library.
     python(
@@ -70,7 +70,7 @@ def test_old_names_work_in_configs_and_pickles(module):
     assert pickle.loads(f"c{module}\nExam\n.".encode()) is Validator
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "code",
     [
@@ -89,7 +89,7 @@ def test_imports_in_a_fresh_interpreter(code):
     python("-c", code)
 
 
-@pytest.mark.always
+@pytest.mark.medium
 @pytest.mark.parametrize("module", ["workflow.cli", "workflow.produce", "benchmarks.triad"])
 def test_old_modules_run_as_scripts(module):
     assert "usage:" in python("-m", module, "--help")

@@ -14,7 +14,7 @@ from tests.support import cuda
 from workflow.state.journal import read_journal
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.timeout(900),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the mock is built for x86-64"),
 ]

@@ -38,7 +38,7 @@ def simulate(speed):
 """
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.no_forks,
     pytest.mark.timeout(1500),
     needs_slurm,

@@ -12,7 +12,7 @@ SSH = """#!/bin/bash
 exec srun --quiet --nodelist="$1" --chdir=/ env -i HOME="$HOME" PATH=/usr/bin "${@:2}"
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), needs_slurm]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900), needs_slurm]
 
 
 def test_the_script_trains_on_all_hosts_and_leaves_no_process(site):

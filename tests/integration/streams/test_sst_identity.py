@@ -31,6 +31,7 @@ reader.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.serial  # it waits one second for each process ID between those of the readers
 def test_readers_that_sst_would_mix_up_get_their_own_data(tmp_path):
     path = str(tmp_path / "mixed")

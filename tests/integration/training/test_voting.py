@@ -131,6 +131,7 @@ def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
     assert {name for name, _ in faults(lied)} <= {"learner-0", "learner-1"}
 
 
+@pytest.mark.slow
 @pytest.mark.serial
 def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference_run, monkeypatch):
     """The cluster has room for two of five: these are the majority of those who are there."""

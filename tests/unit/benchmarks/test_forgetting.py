@@ -8,7 +8,7 @@ import pytest
 from benchmarks.learning import forgetting
 from benchmarks.learning.forgetting import OFFLINE, STRATEGIES, Learnt
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TINY = [
     "source.producer.grid=[16, 32]", "source.producer.ranks=2", "source.producer.last_step=500",

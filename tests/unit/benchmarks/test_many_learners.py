@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from benchmarks.pipeline import many_learners
-from tests.support.unchanged import ROOT
+from tests.support.checkout import ROOT
 
 MEASURE = """
 from benchmarks.pipeline import many_learners
@@ -16,14 +16,14 @@ assert "shard" in costs and 0 < costs["calls"] < 16, costs
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_step_of_sixteen_learners_takes_less_than_one_call_each():
     command = [sys.executable, "-c", MEASURE]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_waiting_in_stretched_steps_is_not_counted():
     def reading(steps, at_s):
         return many_learners.Reading(at_s, {"driver": 7 * steps + 30 * at_s})

@@ -43,6 +43,7 @@ def test_a_report_counts_the_particles_of_all_species_and_shares_processor_time(
     assert line["cpu_ns_per_particle_step"] == pytest.approx(90.0)
 
 
+@pytest.mark.medium
 @pytest.mark.serial
 @pytest.mark.skipif(not case.STAT.exists(), reason="reads Linux's /proc/stat")
 def test_a_sleeping_code_takes_wall_time_and_no_processor_time():

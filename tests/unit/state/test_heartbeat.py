@@ -10,6 +10,7 @@ from workflow.state.journal import HEARTBEAT, Journal, read_journal
 from workflow.state.liveness import Heartbeat
 
 
+@pytest.mark.medium
 @pytest.mark.serial
 def test_it_beats_by_itself_or_in_turns(tmp_path, monkeypatch):
     monkeypatch.setattr(liveness, "EVERY_S", 0.01)

@@ -1,0 +1,54 @@
+"""CI chooses its tests by their markers, their paths and the number of commits."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.checkout import ROOT, commit_number, git
+from tests.support.schedule import CORE, TURNS, runs_in_ci
+from workflow.utils.processes import python_environment
+
+NEW_FILE = """
+import pytest
+def test_fast(): pass
+@pytest.mark.medium
+def test_medium(): pass
+@pytest.mark.slow
+def test_slow(): pass
+@pytest.mark.slow
+@pytest.mark.release
+def test_release(): pass
+"""
+
+
+def test_the_paths_of_the_core_exist():
+    assert [path for path in CORE if not (ROOT / path).exists()] == []
+
+
+def test_slow_files_run_always_in_the_core_and_otherwise_once_in_a_round():
+    for path in ROOT.glob("tests/**/test_*.py"):
+        file = str(path.relative_to(ROOT))
+        runs = sum(runs_in_ci(file, "slow", commits) for commits in range(100, 100 + TURNS))
+        assert runs == (TURNS if file.startswith(CORE) else 1), file
+
+
+@pytest.mark.medium
+def test_a_new_file_is_chosen_without_any_other_change(tmp_path):
+    def commit():
+        author = ("-c", "user.name=Test", "-c", "user.email=test@example.org")
+        assert git(tmp_path, *author, "commit", "--allow-empty", "-m", "Test") is not None
+
+    def chosen():
+        options = ["-p", "tests.support.schedule", "--ci", "--collect-only", "-q"]
+        command = [sys.executable, "-m", "pytest", *options]
+        listed = subprocess.check_output(command, cwd=tmp_path, env=python_environment(), text=True)
+        return [line.partition("::")[2] for line in listed.splitlines() if "::" in line]
+
+    (tmp_path / "test_new.py").write_text(NEW_FILE)
+    git(tmp_path, "init")
+    while not runs_in_ci("test_new.py", "slow", commit_number(tmp_path)):
+        commit()
+    assert chosen() == ["test_fast", "test_medium", "test_slow"]
+    commit()
+    assert chosen() == ["test_fast", "test_medium"]
