@@ -7,7 +7,8 @@ Training pauses while that learner copies its state. Another one makes the self-
 
 If the best checkpoint is kept, training waits for each comparison. Replay first draws exactly
 `replay.prefetch` steps ahead, so that the validation samples and statistics, and with them the
-result, do not depend on timing.
+result, do not depend on timing. For the same reason, a checkpoint that is taken only because time
+has passed is not compared.
 
 The weights are written first, and kept if the rest fails. When a run ends, they become a checkpoint
 of their own before anything else is awaited; see `workflow.driver.checkpoints.ending`.
@@ -76,6 +77,7 @@ log = logging.getLogger(__name__)
 
 WRITE_S = 0.2  # longest wait for a write between two passes of the loop, if training waits for it
 APART_S = 10.0  # the least time between checkpoints, unless their interval is set
+UNSAVED_S = 540.0  # after which new work is saved; leaves one of ten minutes for the writing
 NODE_BYTES = 2**22  # of copied samples in a replay server; the driver writes less itself
 DIGEST = "digest"  # in `waiting`, until the majority's digest is known
 
@@ -90,7 +92,8 @@ class RunSnapshot(DataSnapshot):
     helpers: dict[str, str] = field(default_factory=dict)  # digests of others that did any work
     check: ActorFuture | None = None  # returns the entry of the model's self-check
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
-    interim: bool = False  # the run stops between two of its regular comparisons
+    interim: bool = False  # it lies between two of the regular comparisons
+    by_time: bool = False  # no checkpoint was due by the number of steps
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     server_bytes: int = 0  # see `_copied_bytes_per_server`
     source: str = ""  # the learner that supplies the weights
@@ -174,6 +177,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
         self._writing_step = steps
+        self._saved_work = self._work()  # at the last snapshot
+        self._save_by = time.monotonic() + UNSAVED_S
         self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
         self.saved_step = steps
         self.storage = Storage(self._folder)
@@ -187,15 +192,15 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return self.best is not None and (self._busy() or self.due())
 
     def phase(self) -> Phase:
-        if self._awaits_replay():
+        if self.due() and self._awaits_replay() and not self._is_time():
             return Phase.DRAW_AHEAD
         if self.best is not None and self._busy():
             return Phase.COMPARE
         return super().phase()
 
     def _awaits_replay(self) -> bool:
-        """Return whether a due comparison waits for replay to draw ahead."""
-        if self.best is None or self._feed.pacing.most or not self.due():
+        """Return whether a comparison has to wait for replay to draw ahead."""
+        if self.best is None or self._feed.pacing.most:
             return False
         if self._feed.has_drawn_ahead():
             return False
@@ -299,6 +304,18 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     # ------------------------------------------------------------ internals
 
     def _overdue(self) -> bool:
+        return self._has_enough_steps() or self._is_time()
+
+    def _work(self) -> tuple[int, int]:
+        return self._training.steps, self._feed.pacing.samples
+
+    def _is_time(self) -> bool:
+        """Return whether steps or samples have been unsaved for too long."""
+        if time.monotonic() < self._save_by or self._learners.initial_state is None:
+            return False
+        return self._work() != self._saved_work
+
+    def _has_enough_steps(self) -> bool:
         steps = self._training.steps
         retry = steps > self._writing_step and self.storage.retry_due()
         due = self._training.checkpoint_after(self._taken * self._every, self._every)
@@ -337,9 +354,14 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         return reference
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
-        self._taken = data.step // self._every
-        # None is skipped before the first, which may be the only good one of a run that diverges.
-        self._training.skip_checkpoints(self._apart_s)
+        is_regular = self._has_enough_steps() and not self._awaits_replay()
+        by_time = not (final or is_regular)
+        self._saved_work = self._work()
+        self._save_by = time.monotonic() + UNSAVED_S
+        if not by_time:
+            self._taken = data.step // self._every
+            # None is skipped before the first, which may be a diverging run's only good one.
+            self._training.skip_checkpoints(self._apart_s)
         source = self._learners.source() or self._learners.able()[0]
         request = request_state(self._executor, self._training, source.node)
         snapshot = RunSnapshot(
@@ -347,6 +369,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
+            by_time=by_time,
+            interim=by_time,
             server_bytes=_copied_bytes_per_server(self._data, self._plan),
             facts=describe_data(self._data.ingest),
         )
@@ -357,7 +381,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             snapshot.losses = self._validation.alone(source.node, data.moments)
         else:
             snapshot.losses = self._validation.shared(source.node, data.step, data.moments)
-        if self.best:
+        if self.best and not by_time:
             snapshot.rivals = self.best.request(source.node, data.step, data.moments)
             snapshot.interim = final and not self._has_ended()
             if snapshot.interim:
@@ -416,8 +440,11 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         super()._start_write(snapshot)
 
     def _failed(self, snapshot: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
-        if snapshot is self._snapshot:
-            self._taken -= 1  # the next one is due at once
+        if snapshot is self._snapshot and snapshot.by_time:  # the next one is due at once
+            self._saved_work = (0, 0)
+            self._save_by = 0.0
+        elif snapshot is self._snapshot:
+            self._taken -= 1
             self._training.skip_checkpoints(0.0)
         super()._failed(snapshot, node, error)
         self._learners.lose(node, error)
