@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
 
-from workflow.utils.memory_files import create_memory_file
+from workflow.utils.memory_files import create_memory_file, find_memory_file
 
 FILE = "billow-activity"
 COMPUTING_SINCE, GRADIENTS, COMPUTE_S, LOG_COMPUTE_S, WAITING_SINCE, WAITING_FOR, PEERS = range(7)
@@ -84,12 +84,7 @@ def wait_for(learner: int | None) -> None:
 
 def locate(pid: int) -> str | None:
     """Return the path of another process's counters, or None if it publishes none."""
-    with suppress(OSError):
-        for name in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):
-                if FILE in os.readlink(path := f"/proc/{pid}/fd/{name}"):
-                    return path
-    return None
+    return find_memory_file(pid, FILE)
 
 
 def read(file: int) -> Activity:

@@ -45,12 +45,14 @@ from workflow.runtime.executor import (
     ActorHandle,
     Executor,
     InlineExecutor,
+    OpenCall,
     gather_results,
 )
 from workflow.scoring.cell_weights import CellWeights
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import Heartbeat
+from workflow.state.waits import STALLED_S
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
@@ -126,6 +128,8 @@ class BaseRun(ABC):
         self.peaks: dict[str, int] = {}
         self.damaged_frames = 0
         self._feed_failed = False
+        self._reported_steps = 0
+        self._stepped_at = time.monotonic()  # when the heartbeat last saw that number change
         self._knows_records = plan.records is not None
         self.restarts = RestartBudget(
             limit=self.config.learners.max_restarts,
@@ -397,7 +401,9 @@ class BaseRun(ABC):
     def _loop(self) -> None:
         """Repeat these steps until the run is over. On Ray, only the fourth waits for actors."""
         assert self.checkpointer is not None
+        self._heartbeat.turn()
         self._heartbeat.by_itself = False
+        self._heartbeat.blocked_by = self._describe_inline_call
         try:
             while not self._finished():
                 # 1. An inline simulation computes its next output.
@@ -470,8 +476,28 @@ class BaseRun(ABC):
         """Start the validation and the callbacks that are due."""
 
     def _report(self) -> None:
-        """Show that the run is alive."""
-        self._heartbeat.turn()
+        """Show that the run is alive and, if it is stalled, what it waits for."""
+        if not self._heartbeat.due():
+            return
+        if self.training.steps != self._reported_steps:
+            self._reported_steps = self.training.steps
+            self._stepped_at = time.monotonic()
+        self._heartbeat.turn(self._waiting_for())
+
+    def _waiting_for(self) -> str:
+        """Describe the actor or the data that holds up training, or return ""."""
+        for_data = ""
+        if self.training.idle():
+            for_data = self.supervisor.waiting_for() or self.ingest.waiting_for()
+        is_stalled = time.monotonic() - self._stepped_at > STALLED_S
+        call = self.dispatcher.longest_wait() if is_stalled else None
+        if call is None or call.waited_s < STALLED_S:
+            return for_data
+        return "; ".join(filter(None, [call.describe(), for_data]))
+
+    def _describe_inline_call(self, waited_s: float) -> str:
+        running = self.executor.running() if isinstance(self.executor, InlineExecutor) else None
+        return "" if running is None else OpenCall(*running, waited_s).describe()
 
     def _wait(self) -> None:
         """Wait for the results of actors, and pass them to their handlers."""

@@ -292,8 +292,7 @@ class Run(BaseRun):
             self.callbacks.watch(self.training.steps, self.feed.moments)
 
     def _report(self) -> None:
-        if self._heartbeat.due():
-            self._heartbeat.turn(self._waiting_for())
+        super()._report()
         self._on_turn()
 
     def _validate(self, step: int) -> None:
@@ -301,11 +300,10 @@ class Run(BaseRun):
         self.validator.start_if_due(self.executor, self.learners, step, moments)
 
     def _waiting_for(self) -> str:
-        """Describe the resources or the data whose lack holds up training, or return ""."""
         has_learner = self.learners.initial_state is not None and self.learners.able()
         if not (has_learner and self.training.steps) and (shortage := self.executor.shortage()):
             return shortage
-        return self.ingest.waiting_for() if self.training.idle() else ""
+        return super()._waiting_for()
 
     def _finished(self) -> bool:
         if self.stop_asked:

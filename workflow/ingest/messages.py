@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.arrays.stored import Source
@@ -36,6 +37,13 @@ if TYPE_CHECKING:
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
+
+
+class Admission(Enum):
+    """The result of opening a stream. While it is PENDING, repeat the call."""
+
+    GRANTED = auto()
+    PENDING = auto()  # a live writer admits readers at its next output, which may take any time
 
 
 @dataclass(kw_only=True)

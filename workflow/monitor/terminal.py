@@ -124,9 +124,11 @@ class LiveView:
             yield "plasma", tally.plasma
         yield "samples", tally.sample_words()
         yield "training", tally.training_words()
-        if tally.bottleneck:
+        is_stalled = state.state == "waiting"  # the next two rows would name an earlier cause
+        if tally.bottleneck and not is_stalled:
             yield "bottleneck", tally.bottleneck
-        if wait := describe_wait((summary or {}).get("simulation_wait")) or tally.simulation_wait:
+        wait = describe_wait((summary or {}).get("simulation_wait")) or tally.simulation_wait
+        if wait and not is_stalled:
             yield "simulation", wait
         scaled = tally.loss_scale.at
         yield (

@@ -11,7 +11,15 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from workflow.errors import BillowError, DeliberateLoss, NodeLost
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, ProcessInfo, result_of
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    Executor,
+    LogsStacks,
+    OpenCall,
+    ProcessInfo,
+    result_of,
+)
 from workflow.state.journal import ACTORS, Journal
 from workflow.state.ledger import Ledger
 
@@ -24,12 +32,13 @@ RESTART_WINDOW_S = 3600.0
 INCIDENT_S = 120.0  # within which the loss of all actors of a machine is noticed
 OWN_WORK_S = 1.0  # of the driver between two turns; a longer delay does not count for timeouts
 CHECK_S_PER_CALL = 1e-3  # between checks of the timeouts, which visit every pending call
+UNLIMITED = math.inf  # the deadline of a call that may last, such as a start that needs resources
 
 Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Pending:
     """The handlers of a call, and its limits; see `Dispatcher.expect`."""
 
@@ -39,6 +48,7 @@ class _Pending:
     since: float  # on the dispatcher's clock
     within_s: float
     slow_s: float
+    once_begun: bool
 
 
 class Dispatcher:
@@ -51,6 +61,7 @@ class Dispatcher:
         self._turned_at = time.monotonic()
         self._checked_at = 0.0  # for timeouts
         self._replied_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()
+        self._excused_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()  # as slow
         self.raised: set[str] = set()  # the methods in which an actor raised an unexpected error
         self.unrecorded: set[str] = set()  # the methods whose result made its handler raise
 
@@ -59,9 +70,10 @@ class Dispatcher:
         call: ActorFuture,
         take: Take,
         failed: Fail,
-        within_s: float = math.inf,
+        within_s: float,
         *,
         slow_s: float = 0.0,
+        once_begun: bool = False,
         raised: Callable[[Exception], None] | None = None,
     ) -> ActorFuture:
         """Register handlers for a call, and return the call.
@@ -71,11 +83,14 @@ class Dispatcher:
             take: Called with the result metadata.
             failed: Called with the BillowError if the call fails.
             within_s: If the actor is silent for this long, it is killed and `failed` receives
-                NodeLost.
+                NodeLost. Pass `UNLIMITED` if the call may take any time.
             slow_s: For this long, the actor does not count as silent while this is its oldest call.
+            once_begun: Neither time counts until the actor has answered its earlier calls.
             raised: Called with any other exception of the actor, which otherwise propagates.
         """
-        self._waiting[call] = _Pending(take, failed, raised, self._now, within_s, slow_s)
+        self._waiting[call] = _Pending(
+            take, failed, raised, self._now, within_s, slow_s, once_begun
+        )
         return call
 
     def forget(self, call: ActorFuture | None) -> None:
@@ -94,7 +109,28 @@ class Dispatcher:
         """Return how long a pending call has waited without any reply from its actor, or 0."""
         if call is None or call not in self._waiting:
             return 0.0
-        return self._now - max(self._waiting[call].since, self._replied_at.get(call.node, 0.0))
+        replied_at = self._replied_at.get(call.node, 0.0)
+        excused_at = self._excused_at.get(call.node, 0.0)
+        return self._now - max(self._waiting[call].since, replied_at, excused_at)
+
+    def longest_wait(self) -> OpenCall | None:
+        """Return the call that an actor has worked on for the longest time, if there is any."""
+        oldest = {call.node: call for call in reversed(self._waiting)}
+        waits = []
+        for node, call in oldest.items():
+            began = max(self._waiting[call].since, self._replied_at.get(node, 0.0))
+            waits.append(OpenCall(node, call.method, self._now - began))
+        return max(waits, key=lambda wait: wait.waited_s, default=None)
+
+    def kill_silent(self, call: ActorFuture, limit_s: float) -> NodeLost:
+        """Log the stacks of an actor that has not answered a call, kill it and return the error."""
+        if isinstance(self._executor, LogsStacks):
+            self._executor.log_stacks(call.node)
+        self._executor.kill(call.node)
+        return NodeLost(
+            f"{call.node.name}: killed after no response to '{call.method}' (unresponsive for "
+            f"more than {limit_s:g} s)"
+        )
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -153,18 +189,21 @@ class Dispatcher:
     def _kill_unresponsive(self) -> None:
         seen: set[ActorHandle] = set()
         for call, pending in list(self._waiting.items()):
-            slow_s = 0.0 if call.node in seen else pending.slow_s
+            is_queued = call.node in seen
             seen.add(call.node)
-            if not slow_s and pending.within_s == math.inf:
+            if is_queued and pending.once_begun:
+                pending.since = self._now
                 continue
-            starting = call.node.host is None and pending.within_s < math.inf
-            if self._now - pending.since < max(slow_s, STARTUP_S * starting):
-                self._replied_at[call.node] = self._now
-            elif pending.within_s < math.inf and self.silent_s(call) > pending.within_s:
+            slow_s = 0.0 if is_queued else pending.slow_s
+            is_limited = pending.within_s < UNLIMITED
+            if is_limited and call.node.host is None:
+                slow_s = max(slow_s, STARTUP_S)
+            if self._now - pending.since < slow_s:
+                self._excused_at[call.node] = self._now
+            elif is_limited and self.silent_s(call) > pending.within_s:
                 del self._waiting[call]
-                self._executor.kill(call.node)
-                why = f"{call.node.name}: killed after no response for {pending.within_s:g} s"
-                pending.failed(NodeLost(why))
+                self._excused_at[call.node] = self._now  # its other calls fail by themselves
+                pending.failed(self.kill_silent(call, pending.within_s))
 
 
 @dataclass

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from workflow.arrays.stored import LocalSource, Source
 from workflow.errors import BillowError, DeviceFailed, IterationSkipped, NodeLost, PayloadLost
 from workflow.process.recipes import invoke
+from workflow.state.waits import with_start
 from workflow.utils.backoff import Backoff
 from workflow.utils.device_errors import is_device_error
 
@@ -354,6 +355,31 @@ class Executor(Protocol):
 
 
 @runtime_checkable
+class LogsStacks(Protocol):
+    """An executor whose actors are processes."""
+
+    def log_stacks(self, node: ActorHandle) -> None:
+        """Log what the threads of an unresponsive actor are doing."""
+
+
+class OpenCall(NamedTuple):
+    """A call that an actor has not answered for `waited_s` seconds."""
+
+    node: ActorHandle
+    method: str
+    waited_s: float
+
+    def describe(self) -> str:
+        if self.method != "start":
+            what = f"has not finished '{self.method}'"
+        elif self.node.host is None:
+            what = "has not started"
+        else:
+            what = "has not answered"  # `Executor.about`
+        return with_start(f"{self.node.name} {what}", self.waited_s)
+
+
+@runtime_checkable
 class HoldsProducers(Protocol):
     """An actor that steps producers. Inline, they would outlive it."""
 
@@ -371,6 +397,11 @@ class InlineExecutor:
         self._dead: set[ActorHandle] = set()
         self._worked = False  # since the last `wait`
         self._backoff = Backoff(FIRST_PAUSE_S)
+        self._running: tuple[ActorHandle, str] | None = None
+
+    def running(self) -> tuple[ActorHandle, str] | None:
+        """Return the actor and the method that are being called, for another thread."""
+        return self._running
 
     def start(
         self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
@@ -397,6 +428,7 @@ class InlineExecutor:
                 node=node, method=method, reference=lost, payloads=(lost,) * payloads
             )
         flat, spans = flatten(arguments)
+        self._running = node, method
         try:
             plain = unflatten([self.fetch(a) for a in flat], spans)
             returned = invoke(getattr(node.engine, method), plain)
@@ -405,6 +437,8 @@ class InlineExecutor:
             return ActorFuture(
                 node=node, method=method, reference=_Raised(e), payloads=(_Raised(e),) * payloads
             )
+        finally:
+            self._running = None
         result, *rest = returned if payloads else (returned,)
         if not wait_s or result:
             self._worked = True
@@ -423,11 +457,14 @@ class InlineExecutor:
     ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)
+        self._running = node, method
         try:
             returned = getattr(node.engine, method)(*arguments)
         except Exception as e:  # deferred to `result`, as for a remote call
             self._worked |= isinstance(e, IterationSkipped)
             return ActorFuture(node=node, method=method, reference=_Raised(e), payloads=())
+        finally:
+            self._running = None
         result, *rest = returned or (None,)
         results = [result] if returned else None
         if results:

@@ -42,6 +42,7 @@ from workflow.errors import (
     StartRefused,
 )
 from workflow.process.recipes import invoke
+from workflow.process.stacks import offer_stacks, read_stacks
 from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
     ActorFuture,
@@ -80,7 +81,7 @@ from workflow.utils import gpus as gpu_variables
 from workflow.utils.garbage import PausingCollection, resume_collection
 from workflow.utils.limits import check_limits
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
-from workflow.utils.warning_spool import send_warnings
+from workflow.utils.warning_spool import UNLISTED, send_warnings
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
     from workflow.config.loader import Config
@@ -97,6 +98,7 @@ REFRESH_S = 1.0  # interval at which the cluster's nodes and resources are queri
 REFUSAL = f"{ConfigError.__module__}.ConfigError: "  # begins the last line of such a traceback
 HELD = "\nIts GPUs: "  # follows the traceback of a failed start
 CLEAN_S = 20.0  # timeout for removing files on other nodes
+STACKS_S = 5.0  # timeout for the stacks of an actor on another node
 SMALL_BYTES = 100 * 1024  # Ray's limit for the objects that it keeps out of the store
 NO_ROOM = (ray.exceptions.OutOfDiskError, ray.exceptions.ObjectStoreFullError)
 
@@ -154,6 +156,7 @@ class _Actor:
     ) -> None:
         send_warnings(name, folder)
         activity.publish()
+        offer_stacks()
         ids = [str(one) for one in ray.get_gpu_ids()] if ray.is_initialized() else []
         if ids and sys.platform == "linux":
             # Ray sets the variable of only one make, which it may have mistaken.
@@ -426,6 +429,7 @@ class RayExecutor:
         self._moved: set[tuple[str, str | None]] = set()  # (actor, host) that it was meant to leave
         self._excluded: set[tuple[str, str]] = set()  # GPUs, as (host, ID)
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
+        self._mute_hosts: set[str] = set()  # gave no stacks in time, and are not asked again
         self._local_writer = False
         self._reads_streams = True
         self._helpers = NodeHelpers(self._ray_works)
@@ -493,11 +497,11 @@ class RayExecutor:
         """Return a host's node as it was listed when an actor was last placed."""
         return next((node for node in self._cluster if node.host == host), None)
 
-    def run_on(self, node: ClusterNode, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function on a node, without waiting for it."""
+    def run_on(self, node: ClusterNode, function: Callable[..., object], *arguments: Any) -> Any:
+        """Call a function on a node, and return a reference to its result."""
         place = on_node(node.id, strict=True)
         task = ray.remote(max_calls=1)(function)  # leaves no idle worker
-        task.options(num_cpus=0, max_retries=0, scheduling_strategy=place).remote(*arguments)
+        return task.options(num_cpus=0, max_retries=0, scheduling_strategy=place).remote(*arguments)
 
     def avoid(self, host: str) -> bool:
         """Place no more actors on a host, unless that would rule out most hosts."""
@@ -896,6 +900,24 @@ class RayExecutor:
             if limit := cluster_node.reported_limit():
                 self._monitor.note(MachineLimit(limit))
         return self._dead - self._dead_before
+
+    def log_stacks(self, node: ActorHandle) -> None:
+        stacks = self._stacks_of(node) or "unknown; its process is suspended or out of reach"
+        log.warning("%s does not respond. Its stacks:\n%s", node.name, stacks, extra=UNLISTED)
+
+    def _stacks_of(self, actor: ActorHandle) -> str:
+        if actor.pid is None or actor.host is None or actor.host in self._mute_hosts:
+            return ""
+        if actor.host == socket.gethostname():
+            return read_stacks(actor.pid)
+        home = self.node_of(actor.host)
+        if home is None or not self._ray_works():
+            return ""
+        try:
+            return str(ray.get(self.run_on(home, read_stacks, actor.pid), timeout=STACKS_S))
+        except ray.exceptions.RayError:
+            self._mute_hosts.add(actor.host)
+            return ""
 
     def kill(self, node: ActorHandle) -> None:
         if node in self._placeholders:

@@ -20,6 +20,7 @@ from typing import Any, Literal
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.state.journal_reader import lines_reversed
+from workflow.state.waits import STALLED_S
 from workflow.utils.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
@@ -260,12 +261,14 @@ class Heartbeat:
     """Writes heartbeats from the run loop, so that a hung run is reported as lost.
 
     While `by_itself` is set, a background thread writes them. This covers cluster start-up and
-    shutdown, when the loop is not running.
+    shutdown, when the loop is not running. It also writes them while `blocked_by`, given the
+    seconds since the loop's last heartbeat, describes a call in which the loop stands still.
     """
 
     def __init__(self, journal: Journal) -> None:
         self._journal, self._last = journal, 0.0
         self.by_itself = True
+        self.blocked_by: Callable[[float], str] = lambda waited_s: ""
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._thread.start()
@@ -289,5 +292,8 @@ class Heartbeat:
 
     def _beat(self) -> None:
         while not self._over.wait(EVERY_S):
+            waited_s = time.monotonic() - self._last
             if self.by_itself:
                 self._journal.heartbeat()
+            elif waited_s > STALLED_S and (why := self.blocked_by(waited_s)):
+                self._journal.write(HEARTBEAT, **process_identity(), why=why)

@@ -32,6 +32,7 @@ class StreamStatus:
         self._stream = ""
         self._stalled_at: float | None = None  # time.monotonic()
         self._progress_at = 0.0
+        self._output_at = 0.0  # of the newest output, or of the beginning
         self._silent = False  # a reader has found nothing for `silence_s`
         self._position = -1  # of the newest output
         self._waits_s: deque[float] = deque(maxlen=RECENT)  # for the outputs after the first
@@ -41,6 +42,7 @@ class StreamStatus:
         self._stream = stream
         self.state = self.producer_state = self._stalled_at = None
         self._position = -1
+        self._output_at = time.monotonic()
         self.note_progress()
 
     def over(self) -> bool:
@@ -50,6 +52,10 @@ class StreamStatus:
     def stalled_s(self) -> float:
         """Return the seconds since the stream was marked stalled, or 0 if it is not stalled."""
         return time.monotonic() - self._stalled_at if self._stalled_at is not None else 0.0
+
+    def quiet_s(self) -> float:
+        """Return the seconds since a reader last reported an output."""
+        return time.monotonic() - self._output_at
 
     def note_progress(self) -> None:
         """Record that a reader made progress."""
@@ -61,6 +67,7 @@ class StreamStatus:
         if 0 <= self._position < position:
             self._waits_s.append(waited_s)
         self._position = max(self._position, position)
+        self._output_at = time.monotonic()
 
     def note_silence(self, last_iteration: int) -> None:
         """Record that a reader has found nothing for `silence_s`."""

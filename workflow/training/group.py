@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from workflow.averaging.blocks import BlockReport, Fault, FaultKind
 from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError, DataError, NodeLost, PayloadLost
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.dispatcher import UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.membership.learner_group import LearnerGroup
 
@@ -223,9 +223,9 @@ class RankGroup:
         for rank in _missing(replies):
             call = replies.calls[rank]
             # While it is pending, a slow validation behind it does not excuse the silence.
-            self._driver.dispatcher.expect(call, _ignore, _ignore, raised=_ignore)
+            self._driver.dispatcher.expect(call, _ignore, _ignore, UNLIMITED, raised=_ignore)
             if silence:  # no other learner has the weights, which these may yet change
-                error = NodeLost(f"{call.node.name}: killed after no response")
+                error = self._driver.dispatcher.kill_silent(call, self._silent_s)
                 replies.errors[rank] = error
                 self.lose(call.node, error)
             else:
@@ -271,7 +271,10 @@ class RankGroup:
 
     def _expect(self, replies: Replies, rank: int) -> None:
         replied = partial(self._replied, replies, rank)
-        self._driver.dispatcher.expect(replies.calls[rank], replied, replied, raised=replied)
+        # Ranks wait for each other, so `watch` has one deadline for all, and kills no late rank.
+        self._driver.dispatcher.expect(
+            replies.calls[rank], replied, replied, UNLIMITED, raised=replied
+        )
 
     def _replied(self, replies: Replies, rank: int, result: Any) -> None:
         if self._pending is None or self._pending.replies is not replies:
@@ -320,7 +323,7 @@ class RankGroup:
                 del replies.results[rank]
                 call = replies.calls[rank] = queued.calls.pop(rank)
                 handler = partial(replied, rank, report)
-                self._driver.dispatcher.expect(call, handler, handler, raised=handler)
+                self._driver.dispatcher.expect(call, handler, handler, UNLIMITED, raised=handler)
 
     def _limit_wait(self, request: Request, fault: Fault | None) -> None:
         """Set how long the other ranks may take, now that one has replied."""
@@ -418,7 +421,10 @@ class RankGroup:
         call = self._driver.executor.call(node, "roll_back", self.attempt)
         failed = on_actor_lost(partial(self.lose, node))
         raised = partial(self._learners.failed, node) if node.kind == "learner" else None
-        self._driver.dispatcher.expect(call, lambda _: None, failed, raised=raised)
+        within_s = self._learners.first_call_s + self._silent_s  # a queued block may precede it
+        self._driver.dispatcher.expect(
+            call, lambda _: None, failed, within_s, once_begun=True, raised=raised
+        )
 
 
 def _may_be_followed(block: Request, replies: Replies) -> bool:

@@ -13,7 +13,7 @@ from workflow.arrays.digests import digest_of
 from workflow.averaging.traits import Division
 from workflow.config.schema import ReducerConfig
 from workflow.errors import BillowError, NodeLost, PayloadLost
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.dispatcher import STARTUP_S, UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -182,14 +182,20 @@ class ReducerGroup:
         assert self._start is not None
         node, call = self._start(name)
         self.nodes.append(node)
-        self._driver.dispatcher.expect(call, partial(self._started, node), partial(self.lose, node))
+        self._driver.dispatcher.expect(
+            call, partial(self._started, node), partial(self.lose, node), UNLIMITED
+        )
         if self._saved:
             self._restore(node)
 
     def _restore(self, node: ActorHandle) -> None:
         call = self._driver.executor.call(node, "load_state", self._saved[self._chunk_of(node)])
         self._driver.dispatcher.expect(
-            call, lambda _: None, on_actor_lost(partial(self.lose, node))
+            call,
+            lambda _: None,
+            on_actor_lost(partial(self.lose, node)),
+            STARTUP_S,
+            once_begun=True,
         )
 
     def _started(self, node: ActorHandle, about: ProcessInfo) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from contextlib import suppress
 
 CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 
@@ -25,3 +26,14 @@ def create_memory_file(name: str) -> int:
     if (descriptor := int(create(name.encode(), CLOSE_ON_EXEC))) < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
+
+
+def find_memory_file(pid: int, name: str) -> str | None:
+    """Return a path to a local process's file of this name, if it has one."""
+    with suppress(OSError):
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+            path = f"/proc/{pid}/fd/{descriptor}"
+            with suppress(OSError):
+                if name in os.readlink(path):
+                    return path
+    return None

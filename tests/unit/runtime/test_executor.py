@@ -10,7 +10,7 @@ import pytest
 from tests.support.fake_clock import FakeClock
 from workflow.errors import BillowError, CheckpointError, DeliberateLoss, IterationSkipped, NodeLost
 from workflow.ingest.messages import FeedUpdate, MemberResult
-from workflow.runtime.dispatcher import Dispatcher, RestartBudget, on_actor_lost
+from workflow.runtime.dispatcher import UNLIMITED, Dispatcher, RestartBudget, on_actor_lost
 from workflow.runtime.executor import (
     ConcatRefs,
     InlineExecutor,
@@ -130,8 +130,8 @@ def test_a_node_taken_down_is_lost_and_another_is_not(host):
 
 def test_the_inbox_gives_each_answer_to_who_expects_it(host):
     inbox, node, got, lost = Dispatcher(host), start(host), [], []
-    inbox.expect(host.call(node, "add", 1), got.append, fatal)
-    inbox.expect(host.call(node, "fail"), got.append, lost.append)
+    inbox.expect(host.call(node, "add", 1), got.append, fatal, UNLIMITED)
+    inbox.expect(host.call(node, "fail"), got.append, lost.append, UNLIMITED)
     inbox.turn(0.0)
     assert got == [1]
     assert isinstance(lost[0], NodeLost)
@@ -140,7 +140,7 @@ def test_the_inbox_gives_each_answer_to_who_expects_it(host):
 
 def test_a_forgotten_call_is_dealt_to_nobody(host):
     inbox, node, got = Dispatcher(host), start(host), []
-    call = inbox.expect(host.call(node, "add", 1), got.append, fatal)
+    call = inbox.expect(host.call(node, "add", 1), got.append, fatal, UNLIMITED)
     inbox.forget(call)
     inbox.turn(0.0)
     assert got == []
@@ -149,15 +149,15 @@ def test_a_forgotten_call_is_dealt_to_nobody(host):
 def test_an_answer_may_make_a_later_one_of_no_interest(host):
     inbox, node, got = Dispatcher(host), start(host), []
     second = host.call(node, "add", 2)
-    inbox.expect(host.call(node, "add", 1), lambda _: inbox.forget(second), fatal)
-    inbox.expect(second, got.append, fatal)
+    inbox.expect(host.call(node, "add", 1), lambda _: inbox.forget(second), fatal, UNLIMITED)
+    inbox.expect(second, got.append, fatal, UNLIMITED)
     inbox.turn(0.0)
     assert got == []
 
 
 def test_an_error_nobody_handles_ends_the_run(host):
     inbox, node = Dispatcher(host), start(host)
-    inbox.expect(host.call(node, "fail"), print, fatal)
+    inbox.expect(host.call(node, "fail"), print, fatal, UNLIMITED)
     with pytest.raises(BillowError, match="on purpose"):
         inbox.turn(0.0)
 

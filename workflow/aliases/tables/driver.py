@@ -133,7 +133,7 @@ NAMES: dict[str, str] = {
     "workflow.ranges:Spread": "RangeSampling",
     "workflow.ranges:cut": "select_ranges",
     "workflow.runtime.dispatcher:Driver": "DriverContext",
-    "workflow.runtime.dispatcher:Inbox": "Dispatcher",
+    "workflow.runtime.dispatcher:Inbox": "workflow.compat.adapters.runtime:Inbox",
     "workflow.runtime.dispatcher:Restarts": "RestartBudget",
     "workflow.runtime.dispatcher:if_dead": "on_actor_lost",
     "workflow.runtime.executor:Call": "ActorFuture",

@@ -19,7 +19,7 @@ from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
 from workflow.protocols import LAST_STEP
-from workflow.runtime.dispatcher import TURN_S, DriverContext
+from workflow.runtime.dispatcher import TURN_S, UNLIMITED, DriverContext
 from workflow.runtime.executor import Executor, InlineExecutor, gather_results
 from workflow.training.protocols import ModelTrainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
@@ -241,7 +241,7 @@ class _Collector:
             else:
                 learners.lose(source.node, error)
 
-        self._dispatcher.expect(call, states.append, failed)
+        self._dispatcher.expect(call, states.append, failed, UNLIMITED)  # forgotten below
         learners.agreed(majority.append)
         self.wait(lambda: bool(majority) and call not in self._dispatcher, self._driver.patience_s)
         self._dispatcher.forget(call)

@@ -15,7 +15,6 @@ later. An inline run waits, so that the steps of its checkpoints do not depend o
 from __future__ import annotations
 
 import logging
-import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -219,7 +218,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
     def _take_replay(self, step: int) -> ReplaySnapshot:
         return self._feed.take_snapshot(step, self._data.ingest.in_flight.windows_state())
 
-    def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
+    def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""
         call = self._executor.about(node)  # its state is large, and only the writer fetches it
         snapshot.waiting.add(call)

@@ -17,6 +17,7 @@ from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
+from workflow.state.waits import STALLED_S, with_start
 from workflow.streams.files.queue import SCAN_S
 from workflow.streams.files.series import resolve_source
 from workflow.streams.sst.contact import Contact
@@ -105,6 +106,16 @@ class SourceSupervisor:
             if self.source.may_come_again():
                 self._next_generation()
         self._train_meanwhile()
+
+    def waiting_for(self) -> str:
+        """Describe a long wait for another program's stream to appear, or return ""."""
+        ingest = self._ingest
+        path = self._config.source.contact
+        waited_s = time.monotonic() - self._began_at
+        why = self._no_contact_reason or ingest.refusal
+        if path is None or not why or waited_s < STALLED_S or ingest.opened() or ingest.over():
+            return ""
+        return f"{with_start(f'the simulation has not opened {Path(path).name}', waited_s)}: {why}"
 
     # ------------------------------------------------------------ connecting
 
@@ -215,7 +226,9 @@ class SourceSupervisor:
             return  # the readers apply the idle timeout; they see whether a file still grows
         if source.ensemble is not None:
             return  # members may wait in a batch queue; each has its own timeout
-        if not join.connected() and not begun:
+        if source.contact is not None and self._ingest.admission_wait_s():
+            return  # a writer that died would have refused the readers
+        if not (join.connected() or join.awaits_admission() or begun):
             limit_s = source.stream.open_timeout_s
             key = "source.stream.open_timeout_s"
         else:

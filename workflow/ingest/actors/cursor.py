@@ -14,11 +14,12 @@ from workflow.abilities.source_abilities import member_of
 from workflow.arrays.ranges import Draw
 from workflow.errors import DataError, StreamError
 from workflow.ingest.intervals import OutputIntervals
-from workflow.ingest.messages import IterationInfo, PollResult
+from workflow.ingest.messages import Admission, IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader, Transform
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
+from workflow.streams.readers.proxy import ProxyReader
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.progressions import Progressions
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
 
 log = logging.getLogger(__name__)
+
+ADMISSION_S = 0.1  # for which one call of `open` waits for the writer
 
 MakeReader = Callable[[str, Contact], StreamReader]
 
@@ -58,12 +61,13 @@ def open_stream(
         name=name,
         parameters=parameters,
         silence_s=silence_s,
-        deadline_s=None if contact.late else deadline_s,
+        deadline_s=deadline_s,
         lost_s=lost_s,
         idle_s=idle_s,
         layout=layout,
         validate_every=validate_every,
         apart=engine == "sst" and (foreign or contact.late),
+        await_admission=False,
     )
 
 
@@ -92,6 +96,7 @@ class StreamCursor:
         self._make_reader = make_reader
         self._tiles = tiles
         self._reader: StreamReader | None = None
+        self._joining: tuple[str, Contact] | None = None  # while the reader waits for admission
         self.arrival: Arrival | None = None
         self._reported_state: StreamState | None = None
         self._numbers = Progressions()  # of the iterations seen
@@ -107,13 +112,22 @@ class StreamCursor:
         assert self._reader is not None, "the stream is not open"
         return self._reader
 
-    def open(self, stream: str, contact: Contact) -> None:
+    def open(self, stream: str, contact: Contact) -> Admission:
         """Connect to a stream, after closing the previous one.
 
         Raises:
             StreamBroken: The writer is gone.
             StreamTimeout: The writer did not respond in time.
         """
+        if self._joining != (stream, contact):
+            self._connect(stream, contact)
+        self._joining = None
+        if isinstance(self._reader, ProxyReader) and not self._reader.is_admitted(ADMISSION_S):
+            self._joining = stream, contact
+            return Admission.PENDING
+        return Admission.GRANTED
+
+    def _connect(self, stream: str, contact: Contact) -> None:
         self.close()
         self._reader = self._make_reader(stream, contact)
         self._reported_state = None
@@ -217,6 +231,7 @@ class StreamCursor:
         if self._reader is not None:
             self._reader.close()
         self._reader = None
+        self._joining = None
         self.arrival = None
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
-from workflow.ingest.messages import PollResult, ReadResult
+from workflow.ingest.messages import Admission, PollResult, ReadResult
 from workflow.ingest.tiles import Tiles
 from workflow.protocols import Transform
 from workflow.streams.readers.step_reader import StepReader
@@ -62,10 +62,10 @@ class SecondaryStreamActor:
         self._any_order = any_order
         self._buffered: dict[int, BufferedIteration] = {}  # in order of arrival
 
-    def open(self, stream: str, contact: Contact) -> None:
+    def open(self, stream: str, contact: Contact) -> Admission:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._buffered.clear()
-        self._cursor.open(stream, contact)
+        return self._cursor.open(stream, contact)
 
     def poll(self, keep: bool, main_at: float = -1) -> PollResult | None:
         """Release the held iteration, and poll for the next one.

@@ -26,6 +26,7 @@ from workflow.ingest.actors import packing
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.contracts import FrameDescriber
 from workflow.ingest.messages import (
+    Admission,
     IterationInfo,
     Packs,
     PollResult,
@@ -122,11 +123,11 @@ class TransformActor:
         self._copies: dict[int, CopiedBoxes] = {}  # iterations waiting for secondary streams
         self._deferred_error: BillowError | None = None  # for the next `poll`
 
-    def open(self, stream: str, contact: Contact) -> None:
+    def open(self, stream: str, contact: Contact) -> Admission:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._copies.clear()
         self._deferred_error = None
-        self._cursor.open(stream, contact)
+        return self._cursor.open(stream, contact)
 
     def poll(self) -> PollResult | None:
         """Return the next iteration's metadata, a change of state, or None if neither."""

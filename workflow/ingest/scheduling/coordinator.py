@@ -38,7 +38,14 @@ from workflow.errors import (
 from workflow.ingest.actors import packing
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
-from workflow.ingest.messages import IterationInfo, Pack, PollResult, ReadResult, TransformResult
+from workflow.ingest.messages import (
+    Admission,
+    IterationInfo,
+    Pack,
+    PollResult,
+    ReadResult,
+    TransformResult,
+)
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.in_flight import SKIPPED, InFlight
@@ -51,6 +58,7 @@ from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
+from workflow.state.waits import with_start
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
@@ -125,6 +133,7 @@ class IngestCoordinator:
         self._start = start
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._live = live
+        self._foreign = foreign
         self._last_skipped = ""  # why
         self._can_reread = foreign and not live and not secondary_streams
         self._timeout_s = transforms.timeout_s
@@ -207,7 +216,7 @@ class IngestCoordinator:
         for reader in list(self.readers.values()):
             if reader.call is None or reader.node.pid is None:  # idle, or being started
                 continue
-            if self._silent_s(reader) > STUCK_S:
+            if self._dispatcher.silent_s(reader.call) > STUCK_S:
                 why = f"it hung in '{reader.call.method}' when its stream was lost"
                 self.lose(reader, NodeLost(why))
                 continue
@@ -235,14 +244,24 @@ class IngestCoordinator:
         methods = ("open",) if self.contact is None else ("open", "start")
         return any(reader.is_calling(*methods) for reader in self.readers.values())
 
+    def admission_wait_s(self) -> float:
+        """Return for how long readers have tried to connect while none is connected, or 0."""
+        began = [r.connecting_at for r in self.readers.values() if r.is_calling("open")]
+        if not (began and self._live) or self.opened():
+            return 0.0
+        return time.monotonic() - min(began)
+
     def waiting_for(self) -> str:
         """Describe what a stalled stream waits for, or return ""."""
+        waited_s = self.admission_wait_s()
+        if waited_s > readers.HANDSHAKE_S:
+            return with_start("the simulation admits the readers at its next output", waited_s)
         lagging = self.stream_join.lagging()
         if not self.status.stalled_s():
             return lagging
         secondary = self.stream_join.missing() or lagging
         why = secondary or "the simulation's next output has not arrived"
-        return f"the stream is stalled: {why}"
+        return with_start(f"the stream is stalled: {why}", self.status.quiet_s())
 
     def producer_absent(self) -> bool:
         """Return whether the producer was lost and has sent nothing since."""
@@ -320,7 +339,10 @@ class IngestCoordinator:
     def _open(self, reader: ReaderState, contact: Contact) -> None:
         late = self._live and self.in_flight.begun
         reader.note_connecting(directly=self._live and not late)
-        self._call(reader, self._on_opened, "open", self.stream, replace(contact, late=late))
+        self._call_open(reader, replace(contact, late=late))
+
+    def _call_open(self, reader: ReaderState, contact: Contact) -> None:
+        self._call(reader, partial(self._on_admission, contact), "open", self.stream, contact)
 
     def _give_work(self, reader: ReaderState) -> None:
         """Make the next call to a connected reader that is idle and holds no iteration."""
@@ -406,7 +428,7 @@ class IngestCoordinator:
             **options,
         )
         reader.last_lease = lease
-        self._expect(reader, self._on_gathered, call)
+        self._expect(reader, self._on_gathered, call, slow_s=lease.wait_s)
 
     def _call(
         self,
@@ -424,9 +446,17 @@ class IngestCoordinator:
         )
         self._expect(reader, handler, call)
 
-    def _expect(self, reader: ReaderState, handler: Handler, call: ActorFuture) -> None:
+    def _expect(
+        self, reader: ReaderState, handler: Handler, call: ActorFuture, *, slow_s: float = 0.0
+    ) -> None:
         reader.call = self._dispatcher.expect(
-            call, partial(handler, reader), partial(self._on_failed, reader, call)
+            call,
+            partial(handler, reader),
+            partial(self._on_failed, reader, call),
+            readers.deadline_of(
+                call, timeout_s=self._timeout_s, open_timeout_s=self._open_deadline_s
+            ),
+            slow_s=slow_s,
         )
 
     # ------------------------------------------------------------ results
@@ -435,6 +465,12 @@ class IngestCoordinator:
         self._driver.started(reader.node, process)
         reader.host = process.host
         reader.call = None
+
+    def _on_admission(self, contact: Contact, reader: ReaderState, admission: Admission) -> None:
+        if admission is Admission.PENDING:
+            self._call_open(reader, contact)
+        else:
+            self._on_opened(reader, admission)
 
     def _on_opened(self, reader: ReaderState, _: object) -> None:
         reader.call = None
@@ -577,7 +613,7 @@ class IngestCoordinator:
     # ------------------------------------------------------------ faults
 
     def watch(self) -> None:
-        """Notice a stall, and kill unresponsive actors, which would stall the simulation."""
+        """Notice a stall, and readers that came too late for the stream."""
         self.stream_join.watch()
         requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
         self.status.check_stall(
@@ -591,17 +627,6 @@ class IngestCoordinator:
             if self._nothing_left() and not reader.opened:
                 self._kill(reader)  # it started after the stream was gone
                 self._update_status()
-                continue
-            if reader.call.method == "open" and self.in_flight.begun:
-                continue  # the writer admits it at its next step, which may take any time
-            limit_s = self._timeout_s + readers.extra_time_s(reader.call, self._open_deadline_s)
-            if self._silent_s(reader) > limit_s:
-                self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
-
-    def _silent_s(self, reader: ReaderState) -> float:
-        """Return how long a reader's call has taken, apart from any wait that its lease allows."""
-        allowed_s = reader.lease.wait_s if reader.lease else 0.0
-        return self._dispatcher.silent_s(reader.call) - allowed_s
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
         """Replace a failed actor, and reassign the boxes that other readers can still reach."""
@@ -657,7 +682,7 @@ class IngestCoordinator:
             return
         overdue = time.monotonic() - call.made_at > self._open_deadline_s
         hung = isinstance(error, StreamTimeout) or (overdue and isinstance(error, NodeLost))
-        if hung and self._live and not self.iterations:
+        if hung and self._live and not (self._foreign or self.iterations):
             raise StreamTimeout(  # a replacement would hang too
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
                 f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "

@@ -31,8 +31,9 @@ from workflow.ingest.messages import (
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.ingest.scheduling.member_stream import MemberStream, RemoteFeed
 from workflow.ingest.scheduling.readers import ReaderState
-from workflow.runtime.dispatcher import STARTUP_S, DriverContext
+from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture
+from workflow.state.waits import with_start
 from workflow.types import StreamState
 
 WAIT_S = 0.05  # for which an actor polls its feeds in one call
@@ -112,13 +113,10 @@ class MemberIngest(IngestCoordinator):
                 self._exchange(reader)
 
     def watch(self) -> None:
-        """Notice a stall, and actors that do not start. Every other call has its own timeout."""
+        """Notice a stall."""
         self.status.check_stall(
             asked=self.in_flight.has_room(), last_iteration=self.in_flight.newest
         )
-        for reader in list(self.readers.values()):
-            if not reader.opened and self._dispatcher.silent_s(reader.call) > STARTUP_S:
-                self.lose(reader, NodeLost(f"it did not start within {STARTUP_S:g} s"))
 
     def waiting_for(self) -> str:
         """Describe the member that holds up the stream if it is stalled, or return ""."""
@@ -126,7 +124,7 @@ class MemberIngest(IngestCoordinator):
         if silent_s < self._silence_s or not self.in_flight.has_room():
             return ""
         member = self._merged.members.waiting_for()
-        return f"the ensemble is stalled: {member}" if member else ""
+        return with_start(f"the ensemble is stalled: {member}", silent_s) if member else ""
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
         """Replace an actor. Its members fail, so that the multiplexer starts them again."""

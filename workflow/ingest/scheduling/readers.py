@@ -14,7 +14,7 @@ from enum import Enum, auto
 
 from workflow.errors import DataError
 from workflow.ingest.messages import IterationInfo, ReadResult, Share
-from workflow.runtime.dispatcher import STARTUP_S, Dispatcher
+from workflow.runtime.dispatcher import Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.types import StreamState
@@ -84,6 +84,7 @@ class ReaderState:
     leaving: bool = False  # it was asked to leave while the stream runs
     unreadable: int = 0  # consecutive unreadable steps
     unreadable_total: int = 0  # in this stream
+    connecting_at: float = 0.0  # time of the latest connection attempt
     refused_at: float | None = None  # time of the first refused connection
     retry_at: float = 0.0  # time of the next connection attempt
     last_lease: Lease | None = None
@@ -106,6 +107,7 @@ class ReaderState:
 
     def note_connecting(self, *, directly: bool) -> None:
         self.connection = Connection.HANDSHAKING if directly else Connection.CLOSED
+        self.connecting_at = time.monotonic()
 
     def note_opened(self) -> None:
         self.connection = Connection.OPEN
@@ -252,7 +254,7 @@ def all_idle(readers: Iterable[ReaderState], *, live: bool) -> bool:
     """
     active = [reader for reader in readers if reader.state is None]
     handshakes_began = [
-        reader.call.made_at
+        reader.connecting_at
         for reader in active
         if reader.handshaking and reader.call and reader.refused_at is None
     ]
@@ -264,13 +266,16 @@ def all_idle(readers: Iterable[ReaderState], *, live: bool) -> bool:
     return all(reader.empty for reader in connected)
 
 
-def extra_time_s(call: ActorFuture, open_timeout_s: float) -> float:
-    """Return how much longer than others a call may take. Starting includes the imports."""
-    if call.method == "start":
-        return max(STARTUP_S, open_timeout_s)
-    if call.method == "open":
-        return open_timeout_s
-    return 0.0
+def deadline_of(call: ActorFuture, *, timeout_s: float, open_timeout_s: float) -> float:
+    """Return for how many seconds a reader may leave a call unanswered."""
+    return timeout_s + open_timeout_s if call.method in ("start", "open") else timeout_s
+
+
+def kill_unconnected(node: ActorHandle, call: ActorFuture | None, executor: Executor) -> None:
+    """Kill a reader that has not reported a connection, given its pending call."""
+    if call is not None and call.method == "open":
+        executor.call(node, "close")  # inline, it would stay in the stream and block the writer
+    executor.kill(node)
 
 
 # ---------------------------------------------------------------- disconnecting and journalling
@@ -284,7 +289,7 @@ def disconnect_all(
     for reader in readers:
         dispatcher.forget(reader.call)
         if not reader.opened:
-            executor.kill(reader.node)
+            kill_unconnected(reader.node, reader.call, executor)
         elif not reader.disconnected:
             calls[reader.name] = executor.call(reader.node, "close")
             reader.note_disconnected()

@@ -24,14 +24,14 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
 from workflow.ingest.actors.secondary_actor import following
-from workflow.ingest.messages import IterationInfo, PollResult, ReadResult
+from workflow.ingest.messages import Admission, IterationInfo, PollResult, ReadResult
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.iteration import InFlightIteration, SecondaryFrames
 from workflow.ingest.scheduling.readers import (
@@ -39,7 +39,8 @@ from workflow.ingest.scheduling.readers import (
     RETRY_S,
     STUCK_S,
     ReaderState,
-    extra_time_s,
+    deadline_of,
+    kill_unconnected,
     skip_bad_step,
 )
 from workflow.runtime.dispatcher import DriverContext
@@ -114,7 +115,7 @@ class SecondaryStream:
         if not self.opened and self.endpoint.live:
             return (
                 f"{subject} is not connected, and the producer may be waiting for its reader: "
-                f"{path}: {self.open_failure or 'opening it hangs'}"
+                f"{path}: {self.open_failure or 'its writer has yet to admit the reader'}"
             )
         if self.newest >= 0:
             return f"{subject} has nothing after iteration {self.newest}: {path}"
@@ -436,8 +437,10 @@ class StreamJoin:
         elif self._may_be_written_anew(stream):
             stream.open_failure = "it is older than the live stream"
         else:
-            late = stream.endpoint.live and self._in_flight.begun
-            self._call(stream, self._on_opened, "open", stream.name, replace(contact, late=late))
+            self._call_open(stream, contact)
+
+    def _call_open(self, stream: SecondaryStream, contact: Contact) -> None:
+        self._call(stream, partial(self._on_opened, contact), "open", stream.name, contact)
 
     def _read_boxes(self, stream: SecondaryStream, iteration: InFlightIteration) -> None:
         assigned = {reader: iteration.waiting[reader] for reader in sorted(iteration.waiting)}
@@ -477,14 +480,22 @@ class StreamJoin:
             handler(stream, call, result)
 
         failed = partial(self._on_failed, stream, call)
-        stream.call = self._dispatcher.expect(call, returned, failed)
+        within_s = deadline_of(
+            call, timeout_s=self._timeout_s, open_timeout_s=self._open_deadline_s
+        )
+        stream.call = self._dispatcher.expect(call, returned, failed, within_s)
 
     # ------------------------------------------------------------ results
 
     def _on_started(self, stream: SecondaryStream, call: ActorFuture, process: ProcessInfo) -> None:
         self._driver.started(call.node, process)
 
-    def _on_opened(self, stream: SecondaryStream, call: ActorFuture, _: object) -> None:
+    def _on_opened(
+        self, contact: Contact, stream: SecondaryStream, call: ActorFuture, admission: Admission
+    ) -> None:
+        if admission is Admission.PENDING:
+            self._call_open(stream, contact)
+            return
         stream.opened = True
         stream.awaited_since = time.monotonic()
         stream.open_failure = ""
@@ -579,18 +590,11 @@ class StreamJoin:
             raise error
 
     def watch(self) -> None:
-        """Report streams that hold up files, and kill readers that would stall the simulation."""
+        """Report streams that hold up files."""
         for stream in self.streams:
             if not self._main_is_live and self._is_lagging(stream):
                 key = f"wait {stream.name} {stream.opened} {stream.newest < 0}"
                 self._warn_once(f"Waiting, because {stream.describe()}.", key=key)
-            if stream.call is None:
-                continue
-            if stream.call.method == "open" and self._in_flight.begun:
-                continue  # the writer admits it at its next step, which may take any time
-            limit_s = self._timeout_s + extra_time_s(stream.call, self._open_deadline_s)
-            if self._dispatcher.silent_s(stream.call) > limit_s:
-                self._lose(stream, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def _lose(self, stream: SecondaryStream, error: BillowError) -> None:
         """Replace a failed reader, and drop the iterations that depended on its buffer."""
@@ -644,6 +648,12 @@ class StreamJoin:
         """Return whether all live secondary streams are open."""
         return all(stream.opened for stream in self.streams if stream.endpoint.live)
 
+    def awaits_admission(self) -> bool:
+        """Return whether the reader of a secondary stream has reached its writer, and waits."""
+        return any(
+            stream.call is not None and stream.call.method == "open" for stream in self.streams
+        )
+
     def missing(self) -> str:
         """Describe the secondary streams that are not open or have sent nothing, or return ""."""
         return "; ".join(
@@ -686,6 +696,6 @@ class StreamJoin:
                 calls[stream.node.name] = self._executor.call(stream.node, "close")
                 stream.disconnected = True
             else:
-                self._executor.kill(stream.node)
+                kill_unconnected(stream.node, stream.call, self._executor)
                 stream.node = None
         return calls

@@ -17,7 +17,7 @@ from workflow.ingest.actors import packing
 from workflow.ingest.actors.window_actor import WindowActor
 from workflow.ingest.messages import Pack, SampleResult, WindowOrder, WindowReply, WindowRequest
 from workflow.ingest.sample_table import SampleTable
-from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.dispatcher import UNLIMITED, DriverContext
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -162,7 +162,8 @@ class WindowActors:
         node, call = self._executor.start(f"window-{index}", "window", WindowActor, self._arguments)
         self.started[index] = node
         started = partial(self._driver.started, node, joins=False)
-        self._driver.dispatcher.expect(call, started, lambda error: None)  # its first job fails too
+        # Its first job has a deadline, and fails if the start does.
+        self._driver.dispatcher.expect(call, started, lambda error: None, UNLIMITED)
 
     def _on_completed(
         self, job: WindowJob, done: Callable[[], None], call: ActorFuture, reply: WindowReply

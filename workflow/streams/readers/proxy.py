@@ -8,6 +8,7 @@ and exits. After admission it dies with its owner.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from workflow.arrays.ranges import Draw
-from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
+from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError
 from workflow.process.helper import HelperLost, HelperProcess
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
@@ -42,6 +43,8 @@ from workflow.utils.processes import python_environment
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
@@ -59,8 +62,8 @@ class ProxyReader:
         receiver_pid: The id of the helper process.
 
     Raises:
-        StreamTimeout: The writer did not admit the reader within `deadline_s` (None: no limit). The
-            helper process keeps waiting, and disconnects cleanly once it is admitted.
+        StreamTimeout: No writer appeared within `deadline_s`. A reader that has reached one waits
+            for admission without limit.
     """
 
     written_s = math.nan  # only archives know when an iteration was recorded
@@ -76,6 +79,7 @@ class ProxyReader:
         deadline_s: float | None,
         layout: SourceLayout | None = None,
         validate_every: int = 2,
+        await_admission: bool = True,
     ) -> None:
         self.name = name
         self._silence_s = silence_s
@@ -101,22 +105,36 @@ class ProxyReader:
         except HelperLost as e:
             raise NodeLost(f"{name}: the stream's reader process has exited") from e
         self.receiver_pid = self._helper.pid
+        self._joining: ReaderSetup | None = setup
+        self._explain_at = time.monotonic() + (deadline_s or math.inf) + GRACE_S
+        self._helper.submit(ReaderService.open, setup)
+        while await_admission and not self.is_admitted(CHECK_S):
+            pass
+
+    def is_admitted(self, within_s: float) -> bool:
+        """Wait for the writer to admit this reader. Raises the errors of opening the stream."""
+        setup = self._joining
+        if setup is None:
+            return True
         try:
-            self._join(setup, timeout_s=None if deadline_s is None else deadline_s + GRACE_S)
+            if not self._helper.wait(within_s):
+                self._explain_long_wait(setup)
+                return False
+            self._joining = None
+            self._writer = writer_note_path(setup.path, setup.contact)
+            self._is_writer_gone = self._writer.watch()
+            self._receive()
         except BaseException:
             self.close()
             raise
         self._request_next()
+        return True
 
-    def _join(self, setup: ReaderSetup, *, timeout_s: float | None) -> None:
-        """Wait until the writer has admitted the helper."""
-        self._helper.submit(ReaderService.open, setup)
-        if not self._helper.wait(timeout_s):
-            explanation = explain_hang(setup.deadline_s, adios_version())
-            raise StreamTimeout(f"stream '{self.name}' ({setup.path}): {explanation}")
-        self._writer = writer_note_path(setup.path, setup.contact)
-        self._is_writer_gone = self._writer.watch()
-        self._receive()
+    def _explain_long_wait(self, setup: ReaderSetup) -> None:
+        if time.monotonic() > self._explain_at:
+            self._explain_at = math.inf
+            why = explain_hang(setup.deadline_s, adios_version())
+            log.warning("Still waiting for stream '%s' (%s): %s", self.name, setup.path, why)
 
     def poll(self) -> ProxyArrival | None:
         """Return the next iteration, or None.
@@ -126,7 +144,7 @@ class ProxyReader:
             NodeLost: The helper process has exited, although the writer lives.
         """
         require_released(self.name, self._held)
-        if self._closed or self._state in OVER:
+        if self._closed or self._state in OVER or not self.is_admitted(0.0):
             return None
         if not self._helper.wait(0.0):
             if time.monotonic() - self._requested_at > self._silence_s:

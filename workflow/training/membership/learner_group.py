@@ -34,12 +34,12 @@ from workflow.errors import (
     QuorumError,
     StartRefused,
 )
-from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.dispatcher import UNLIMITED, DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo, RefList
 from workflow.training.membership.error_reproducer import ErrorReproducer
 from workflow.training.membership.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.membership.learner_member import LearnerMember as LearnerMember
-from workflow.training.membership.learner_registry import WARM_UP, LearnerRegistry
+from workflow.training.membership.learner_registry import LearnerRegistry
 from workflow.training.membership.provisional import Provisional
 from workflow.training.membership.state_transfer import StateTransfer
 from workflow.training.membership.validation_calls import ValidationCalls
@@ -145,7 +145,9 @@ class LearnerGroup(LearnerRegistry):
             node = self.able()[0].node
             call = self._executor.call(node, "state")
             failed = partial(self._on_initial_state_failed, node)
-            self._dispatcher.expect(call, partial(self._on_initial_state, call), failed)
+            self._dispatcher.expect(
+                call, partial(self._on_initial_state, call), failed, self.first_call_s
+            )
         return False
 
     def warm_up(self) -> bool:
@@ -211,10 +213,10 @@ class LearnerGroup(LearnerRegistry):
     def expects_learner(self) -> bool:
         if self._closing:
             return False
-        earliest = self._dispatcher.now() - WARM_UP * self.silent_s
+        earliest = self._dispatcher.now() - self.first_call_s
         members = self.members.values()
         starting = any(member.starting and member.created_at > earliest for member in members)
-        catching_up = any(member.behind for member in members)  # `watch` limits this
+        catching_up = any(member.behind for member in members)  # these calls have deadlines
         return starting or catching_up or bool(self._transfer.waiting)
 
     def available(self) -> int:
@@ -257,11 +259,7 @@ class LearnerGroup(LearnerRegistry):
             self.replace_diverged(name, step, "its weights diverged from those of the majority")
 
     def watch(self) -> None:
-        """Replace stale learners that have been silent for too long, and reproduce any errors."""
-        for member in list(self.members.values()):
-            if member.behind and self._dispatcher.silent_s(member.behind) > self.silent_s:
-                why = f"unresponsive for more than {self.silent_s:g} s"
-                self.lose(member.node, QuorumError(why))
+        """Reproduce any errors."""
         block_is_running = self._transfer.waiting is not None
         if not block_is_running:
             self.reproducer.turn()
@@ -378,6 +376,7 @@ class LearnerGroup(LearnerRegistry):
             self._executor.call(member.node, "digest"),
             lambda _: self._on_caught_up(member),
             partial(self.lose, member.node),
+            self.silent_s,
             raised=partial(self.failed, member.node),
         )
 
@@ -511,7 +510,7 @@ class LearnerGroup(LearnerRegistry):
         self.members[name] = member
         self._starts[name] = call
         failed = partial(self._on_start_failed, node)
-        self._dispatcher.expect(call, partial(self._on_started, member), failed)
+        self._dispatcher.expect(call, partial(self._on_started, member), failed, UNLIMITED)
 
     def _on_start_failed(self, node: ActorHandle, error: BillowError) -> None:
         """A refusal is the user's error if no learner can start, and otherwise the hardware's."""
@@ -550,7 +549,8 @@ class LearnerGroup(LearnerRegistry):
             call,
             lambda _: self._on_warmed_up(member),
             partial(self._on_warm_up_failed, member, call),
-            slow_s=WARM_UP * self.silent_s,
+            self.silent_s,
+            slow_s=self.first_call_s,
         )
 
     def _on_warmed_up(self, member: LearnerMember) -> None:

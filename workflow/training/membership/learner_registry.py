@@ -49,6 +49,11 @@ class LearnerRegistry(ABC):
         self.saved_state: Any = None
         self.newest: WeightShards | None = None
 
+    @property
+    def first_call_s(self) -> float:
+        """How long a learner may take for work whose usual duration is unknown."""
+        return WARM_UP * self.silent_s
+
     def able(self) -> list[LearnerMember]:
         """Return the active learners, with those in sync first."""
         active = [member for member in self.members.values() if member.active]
@@ -111,4 +116,4 @@ class LearnerRegistry(ABC):
         """Return how long a learner may work on a kind of call without counting as silent."""
         if kind in member.took_s:
             return SLOWER * member.took_s[kind]
-        return WARM_UP * self.silent_s
+        return self.first_call_s

@@ -11,7 +11,7 @@ from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import RefList
 from workflow.training.membership.error_reproducer import was_raised
 from workflow.training.membership.learner_member import LearnerMember, StateSource
-from workflow.training.membership.learner_registry import WARM_UP, LearnerRegistry
+from workflow.training.membership.learner_registry import LearnerRegistry
 from workflow.training.membership.weight_agreement import DigestCheck, WeightAgreement
 
 
@@ -71,7 +71,13 @@ class StateTransfer:
         for member in self._learners.able():
             call = self._executor.call(member.node, "load_state", self._learners.saved_state)
             failed = on_actor_lost(partial(self._learners.lose, member.node))
-            self._dispatcher.expect(call, partial(self._on_loaded, member), failed)
+            self._dispatcher.expect(
+                call,
+                partial(self._on_loaded, member),
+                failed,
+                self._learners.first_call_s,
+                once_begun=True,
+            )
 
     def _copy_to(self, member: LearnerMember) -> None:
         if member.discarded or member.name in self._learners.aside:
@@ -92,6 +98,7 @@ class StateTransfer:
             self._executor.call(member.node, "load_state", state),
             check.set_actual,
             failed,
+            self._learners.silent_s,
             slow_s=0.0 if source is None else self._busy_limit_s(source),
             raised=failed,
         )
@@ -99,7 +106,8 @@ class StateTransfer:
         if source is None and newest is not None:
             shards = RefList(newest.shares)
             call = self._executor.call(member.node, "take_weights", newest.step, shards)
-            self._dispatcher.expect(call, lambda _: None, partial(self._on_shards_failed, member))
+            lost = partial(self._on_shards_failed, member)
+            self._dispatcher.expect(call, lambda _: None, lost, self._learners.first_call_s)
 
     def _fall_back_to_checkpoint(self, member: LearnerMember) -> Any:
         """Return the checkpoint's state, since no trusted learner has the current weights.
@@ -120,7 +128,7 @@ class StateTransfer:
         """Return how long a learner may take to get to its next call."""
         warming_up = source.behind is not None and not (source.warm or source.loading)
         if warming_up:
-            return WARM_UP * self._learners.silent_s
+            return self._learners.first_call_s
         return source.validation_limit_s if source.validation in self._dispatcher else 0.0
 
     def _on_copied(

@@ -67,7 +67,15 @@ class ValidationCalls:
             slow_s += member.validation_limit_s
         member.validation = call
         member.validation_limit_s = slow_s
-        return self._dispatcher.expect(call, on_result, on_error, slow_s=slow_s, raised=on_error)
+        return self._dispatcher.expect(
+            call,
+            on_result,
+            on_error,
+            self._learners.silent_s,
+            slow_s=slow_s,
+            once_begun=True,
+            raised=on_error,
+        )
 
     def expected_s(self) -> float | None:
         """Return how long pending validations should take: 0 without any, None if unknown."""

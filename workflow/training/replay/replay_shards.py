@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.dispatcher import UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.types import Array
 
@@ -130,7 +130,9 @@ class ShardSupervisor:
     def _spawn(self) -> ActorHandle:
         node, call = self._start()
         started = partial(self._driver.started, node)
-        self._driver.dispatcher.expect(call, started, on_actor_lost(partial(self.lose, node)))
+        self._driver.dispatcher.expect(
+            call, started, on_actor_lost(partial(self.lose, node)), UNLIMITED
+        )
         return node
 
     def _restore(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow.runtime.dispatcher import Dispatcher
+from workflow.runtime.dispatcher import UNLIMITED, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.scoring.scores import NEIGHBOURS, best_neighbour_count, quantiles
 from workflow.training.validation.scoring import Arrays, Normalisation
@@ -126,7 +126,8 @@ class ReplaySearch:
 
         for name, call in calls.items():
             handle = partial(collect, name)
-            self._dispatcher.expect(call, handle, handle, raised=handle)
+            # Nothing waits for a search, and the server's next draw has a deadline.
+            self._dispatcher.expect(call, handle, handle, UNLIMITED, raised=handle)
 
     def wait_for(self, search: Search) -> dict[str, float]:
         """Return its score."""

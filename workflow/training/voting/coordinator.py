@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Set
 from functools import partial
 from typing import Any
 
 from workflow.errors import PayloadLost, QuorumError
-from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.dispatcher import UNLIMITED, DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.training.membership.error_reproducer import was_raised
 from workflow.training.membership.learner_group import LearnerGroup
@@ -321,7 +320,7 @@ class VoteCoordinator:
             call,
             partial(self._on_ballot, vote, task),
             on_failure,
-            within_s=self._patience_s if on_probation else math.inf,
+            within_s=self._patience_s if on_probation else UNLIMITED,
             raised=on_failure,
         )
 

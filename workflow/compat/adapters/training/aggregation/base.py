@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
-from workflow.runtime.dispatcher import STARTUP_S, DriverContext, on_actor_lost
+from workflow.runtime.dispatcher import STARTUP_S, UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -167,7 +167,7 @@ class ActorAggregator(Aggregator):
             state = self.driver.executor.keep(saved(node.name))
             call = self.driver.executor.call(node, "load_state", state)
             self.driver.dispatcher.expect(
-                call, lambda _: None, on_actor_lost(partial(self.lose, node))
+                call, lambda _: None, on_actor_lost(partial(self.lose, node)), UNLIMITED
             )
 
 
@@ -291,7 +291,7 @@ def start_reducer(
         driver.started(node, about)
         joined(node)
 
-    driver.dispatcher.expect(call, there, partial(lose, node))
+    driver.dispatcher.expect(call, there, partial(lose, node), UNLIMITED)
     return node
 
 
