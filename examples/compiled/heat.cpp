@@ -5,6 +5,7 @@
 #include <sys/time.h>
 
 #include <cmath>
+#include <iostream>
 #include <string>
 #include <vector>
 
@@ -32,6 +33,7 @@ int main(int argc, char **argv) {
     auto step_number = io.DefineVariable<int>("step");
     auto time = io.DefineVariable<double>("time");
     io.DefineAttribute<double>("alpha", alpha);
+    if (rank == 0 && std::string(argv[2]) == "SST") std::cerr << "Waiting for a run to connect.\n";
     // All ranks must open the stream in the same clock second; see docs/limits.md.
     for (timeval now; rank == 0 && gettimeofday(&now, nullptr) == 0 && now.tv_usec / 100000 != 1;) {}
     MPI_Barrier(MPI_COMM_WORLD);

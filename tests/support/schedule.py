@@ -17,6 +17,7 @@ CORE = (
     "tests/integration/aggregation/",
     "tests/integration/driver/",
     "tests/integration/ingest/",
+    "tests/integration/solver/test_endings.py",
     "tests/integration/test_cluster.py",
     "tests/integration/training/",
     "tests/simulation/",

@@ -17,7 +17,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from workflow.errors import ConfigError, sanitise_text
-from workflow.jobs.job import Job, JobStatus, read_manifest
+from workflow.jobs.job import CONFIG, Job, JobStatus, read_manifest
 from workflow.jobs.slurm import SlurmJob
 from workflow.process.host import in_container
 from workflow.state.journal import run_file
@@ -193,12 +193,28 @@ def _logs(options: argparse.Namespace) -> int:
     return 0
 
 
+def _protects_simulation(folder: Path) -> bool:
+    """Return whether a job only stays so that its end does not crash a simulation."""
+    from workflow.config.loader import read_config
+    from workflow.driver.source.live_streams import LiveStreams
+
+    config = folder / CONFIG
+    return config.exists() and LiveStreams(read_config(config)).has_pending_request()
+
+
 def _cancel(options: argparse.Namespace) -> int:
     job = _required_job(options)
     if job.status().active:
         job.cancel(now=options.now)
     due = time.monotonic() + CANCEL_S
-    if _wait(job, until=lambda: time.monotonic() > due).active:
+    if not _wait(job, until=lambda: time.monotonic() > due).active:
+        return 0
+    if not options.now and _protects_simulation(options.folder):
+        log.warning(
+            "The job stays until the simulation's next output. To end it now, which can crash "
+            "the simulation, pass --now."
+        )
+    else:
         log.warning("The run did not stop within %g s. Ending its job.", CANCEL_S)
         job.cancel(now=True)
     return 0

@@ -21,10 +21,11 @@ from workflow.jobs.gpu_shares import idle_gpus_warning
 from workflow.jobs.job import Job, read_manifest, write_job, write_manifest
 from workflow.jobs.node_use import describe_nodes, idle_nodes_warning, node_uses
 from workflow.jobs.plugin_files import user_code
-from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.jobs.settings import SlurmSettings, flag, flag_action, load_settings
 from workflow.jobs.submitted_code import record_code
 from workflow.state.journal import run_file
 from workflow.state.run_lock import run_lock
+from workflow.state.simulation_outlook import WORDING, Outlook
 from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
 
@@ -66,8 +67,9 @@ def add_options(command: argparse.ArgumentParser) -> None:
         "--profile", metavar="FILE", help="YAML defaults for these (default: $BILLOW_PROFILE)"
     )
     for name, field in SlurmSettings.model_fields.items():
-        action = "append" if name in LISTS else "store"
-        group.add_argument(flag(name), action=action, help=field.description)
+        group.add_argument(
+            flag(name), action=flag_action(name), default=None, help=field.description
+        )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -104,11 +106,14 @@ def _to_slurm(options: argparse.Namespace, config: Config, folder: Path) -> Job 
         has_reducers = plan.reducer_ranks if plan else config.nodes["reducer"] > 1
         uses = node_uses(settings, config, has_reducers=has_reducers)
         _show(describe_nodes(uses), options)
+        if settings.simulation:
+            outlook = Outlook.JOB_STOPS if settings.stop_simulation else Outlook.JOB_WAITS
+            _show([f"simulation: {WORDING[outlook]}"], options)
         _warn([idle_nodes_warning(uses, config), idle_gpus_warning(settings, config)])
     if options.dry_run:
         print(script, end="")
         return None
-    if _finished(options, config, folder):
+    if options.continued and _nothing_to_run(settings, config, plan, folder):
         return None
     with _job_folder(folder, config, continued=options.continued):
         record_code(folder, settings, config)
@@ -195,13 +200,18 @@ def _warn(warnings: Iterable[str]) -> None:
         print(sanitise_text(f"Warning: {warning}"), file=sys.stderr)
 
 
-def _finished(options: argparse.Namespace, config: Config, folder: Path) -> bool:
-    from workflow.driver.checkpoints.continuation import finished_summary
+def _nothing_to_run(
+    settings: SlurmSettings, config: Config, plan: Plan | None, folder: Path
+) -> bool:
+    from workflow.driver.checkpoints.continuation import describe_finished, finished_summary
 
-    finished = options.continued and finished_summary(folder, config) is not None
-    if finished:
-        print(f"The run in {folder} has already finished. Nothing was submitted.")
-    return bool(finished)
+    summary = finished_summary(folder, config, iterations=plan.iterations if plan else None)
+    if summary is None:
+        return False
+    simulates = settings.simulation is not None and not settings.stop_simulation
+    consequence = "The job runs only the simulation." if simulates else "Nothing was submitted."
+    print(sanitise_text(describe_finished(folder, summary)), consequence)
+    return not simulates
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
+from workflow.driver.source.departure import Departure
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
@@ -51,8 +52,9 @@ from workflow.runtime.executor import (
 from workflow.scoring.cell_weights import CellWeights
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
-from workflow.state.liveness import Heartbeat
+from workflow.state.liveness import LIMITS, Heartbeat
 from workflow.state.waits import STALLED_S
+from workflow.streams.sst.contact import Contact
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
@@ -137,6 +139,8 @@ class BaseRun(ABC):
         )
         self.checkpointer: SnapshotWriter[Any] | None = None
         self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
+        self.departure = Departure(self.config, folder, inline=inline)
+        self._announced: Contact | None = None
         self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
             self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
@@ -168,6 +172,7 @@ class BaseRun(ABC):
         )
         executor: Executor | None = None
         self._heartbeat = Heartbeat(self.journal)
+        self.departure.announce_presence()
         try:
             if self.config.validation.data:  # before a simulation has to wait for it
                 self._stop.waiting = True
@@ -208,6 +213,8 @@ class BaseRun(ABC):
                 self._heartbeat.close()
             self.journal.write("run/end", value=self.status, why=self.reason)
             self.journal.close()
+        has_read = hasattr(self, "ingest") and self.ingest.in_flight.begun
+        self.departure.complete(has_read=has_read, stopping=lambda: bool(self.stop_asked))
         return summary
 
     def _set_outcome(self, status: str, reason: str, kind: str = "") -> None:
@@ -517,13 +524,18 @@ class BaseRun(ABC):
 
     def _supervise_source(self) -> None:
         self.ingest.watch()
+        if self._saved is not None and self.supervisor.reopen_replaced_file():
+            resume.account_for_replaced_file(self.data_path.driver, self._saved)
         self.supervisor.watch()
+        if self.ingest.contact != self._announced:  # the stream's folder may be new
+            self._announced = self.ingest.contact
+            self.departure.announce_presence()
         begun = self.ingest.in_flight.begun
         ways = {"": self.ingest.contact} | self.ingest.stream_join.contacts()
         for name, recorder in self.recorders.items():
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
-            if resume.is_external_live_stream(self.plan):
+            if resume.is_external_live_stream(self.plan) or self.supervisor.file_was_replaced:
                 resume.count_missed_iterations(self.data_path.driver, self.ingest.in_flight)
             self._saved = None  # free its copy of the replay buffers
         if not self._knows_records and (records := self.ingest.in_flight.records):
@@ -609,6 +621,11 @@ class BaseRun(ABC):
 
     def _leave_stream(self, executor: Executor | None) -> None:
         """Disconnect all readers, which unblocks a writer that is waiting for them."""
+        self.departure.announce_end(
+            self.status,
+            signal="" if self.kind in LIMITS else self.stop_asked,
+            writer_has_left=hasattr(self, "supervisor") and self.supervisor.writer_has_left(),
+        )
         if executor is not None and hasattr(self, "ingest"):
             newest = max((r.last_iteration for r in self.ingest.readers.values()), default=-1)
             seen = {"": None if self.ingest.status.over() else newest}

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from workflow.config.loader import Config
 from workflow.driver.planning.plan import Plan
+from workflow.driver.source.departure import Departure
 from workflow.driver.source.recording import Recorders
 from workflow.driver.source.sources import Source
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
@@ -50,6 +51,7 @@ class DataContext(Protocol):
     ledger: Ledger
     executor: Executor
     source: Source
+    departure: Departure
     recorders: dict[str, Recorders]
     ingest: IngestCoordinator
     feed: BatchScheduler

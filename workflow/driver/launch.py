@@ -17,6 +17,7 @@ from workflow.driver.checkpoints import continuation, curriculum
 from workflow.driver.checkpoints.resume import (
     LoadedCheckpoint,
     check_compatible,
+    check_continuable,
     find,
     prepare_folder,
 )
@@ -24,6 +25,8 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import Plan, plan
 from workflow.driver.planning.schedule_length import with_earlier_length
 from workflow.driver.run import make_run
+from workflow.driver.source.departure import announcing_start
+from workflow.driver.source.live_streams import LiveStreams
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
 from workflow.loggers.processes import Loggers, check_loggers
@@ -64,6 +67,7 @@ def _planned(
         take_warnings()  # those of streams that this process has read before
         warn_once.cache_clear()
         loaded = load_config(config, *overrides)
+        stack.enter_context(announcing_start(loaded, inline=inline))
         if not inline:
             stack.enter_context(fork_server.for_learners(loaded))
         if saved is not None:
@@ -107,10 +111,10 @@ def launch(
         if saved is None:
             folder = make_run_folder(place, built.config.name)
         else:
-            _complete_loggers(built, saved.home, saved)
+            summary = _finished(built, saved.home)
             check_compatible(built, saved)
-            if summary := continuation.ended_summary(built, saved):
-                announce(continuation.ENDED)
+            if summary and summary["training_steps"] == saved.facts["step"]:
+                announce(continuation.describe_finished(saved.home, summary))
                 if place is None:
                     return saved.home, summary
             folder = saved.home if place is None else prepare_folder(saved, place)
@@ -138,9 +142,12 @@ def continue_run(
     with _planned(config, *overrides, inline=inline, continued=folder) as built:
         continuation.check_folder(folder)
         with run_lock(folder) as driver_dead:
-            _complete_loggers(built, folder)
-            if summary := continuation.finished_summary(folder, built.config):
-                announce(f"the run in {folder} has already finished")
+            if summary := _finished(built, folder):
+                if list_checkpoints(folder):  # another model must not pass for finished
+                    check_continuable(built, find(folder))
+                announce(continuation.describe_finished(folder, summary))
+                live = LiveStreams(built.config, inline=inline)
+                live.leave_for_good(f"the run in {folder} has finished")
                 return folder, summary
             before = FolderState(folder) if list_checkpoints(folder) else None
             saved = continuation.prepare(folder, built, driver_dead=driver_dead)
@@ -185,10 +192,9 @@ def _execute(
     return folder, summary
 
 
-def _complete_loggers(built: Plan, folder: Path, saved: LoadedCheckpoint | None = None) -> None:
-    """Send the loggers of a finished run what they have missed."""
-    if not built.config.loggers:
-        return
-    ended = continuation.ended_summary(built, saved) if saved else None
-    if summary := ended or continuation.finished_summary(folder, built.config):
+def _finished(built: Plan, folder: Path) -> dict[str, Any] | None:
+    """Return the summary of a run that has finished, and send its loggers what they have missed."""
+    summary = continuation.finished_summary(folder, built.config, iterations=built.iterations)
+    if summary and built.config.loggers:
         Loggers(built.config, folder, unfinished=True).close(summary)
+    return summary

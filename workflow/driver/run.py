@@ -249,7 +249,7 @@ class Run(BaseRun):
     def _catch_up(self, saved: resume.LoadedCheckpoint) -> None:
         """Read the data again that the weights of an incomplete checkpoint were trained on."""
         steps = catch_up.CatchUp(self.plan, saved, self.journal.path, self.training, self.feed)
-        while steps.remain() and not self._exhausted():
+        while steps.remain() and not (self.supervisor.file_was_replaced or self._exhausted()):
             if self.stop_asked:
                 raise StopWaiting
             self.meter.time("produce", self.supervisor.produce)

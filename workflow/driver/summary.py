@@ -95,6 +95,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     training_s = time.time() - first_at if first_at else 0.0
     producer_s = produced.get("wall_s", 0.0)
     stalled = produced["blocked_s"] / producer_s if producer_s else None
+    outlook = run.departure.outlook
     state = ingest.status.state if ingest else None
     return {
         "status": run.status,
@@ -131,6 +132,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "bottleneck": run.meter.result(),
         "producer_stall_fraction": stalled,
         "simulation_wait": _simulation_wait(run, stalled),
+        "simulation_outlook": outlook.to_stored() if outlook else None,
         "stream_queue": {
             "on_full": run.config.source.stream.on_full if run.plan.producer else None,
             **produced["queue"],

@@ -33,6 +33,7 @@ from workflow.jobs.settings import SlurmSettings
 from workflow.jobs.slurm_commands import allocated_nodes, cpus_per_node
 from workflow.process.host import on_host
 from workflow.runtime.memory import replay_budget_mb
+from workflow.state.job_context import SIMULATION_LOG
 from workflow.utils import gpus
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON, is_alive, new_ray_credentials
@@ -41,7 +42,6 @@ log = logging.getLogger(__name__)
 
 START_S = 600.0  # imports from a busy parallel file system can take minutes
 STOP_S = 10.0  # srun never ends by itself if one of its nodes has failed
-SIMULATION_LOG = "job/simulation.log"
 # srun would apply the batch script's task layout, CPU mask and GPUs to every step.
 LAYOUT = (
     "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_CPU_BIND", "SLURM_TRES_PER_TASK", "SLURM_CPUS_PER",
@@ -75,7 +75,7 @@ class Allocation:
             settings, config, per_node=self._gpus, nodes=len(self.nodes)
         )
         self.address, self.signalled, self.head_failed = "", False, False
-        self.simulation: subprocess.Popen[bytes] | None = None
+        self._hosts: subprocess.Popen[bytes] | None = None  # the further ones of a producer
         self._ray: subprocess.Popen[bytes] | None = None  # srun
         self._pids: dict[str, int] = {}  # of the nodes that are ready
         self._errors: list[str] = []
@@ -113,16 +113,21 @@ class Allocation:
             return self.environment
         return self.environment | gpus.only((gpus.listed() or [])[: self._simulation_gpus])
 
-    def start_simulation(self) -> list[str]:
-        """Start the parts of the simulation that need srun; return overrides for the driver."""
+    def start_command(self) -> subprocess.Popen[bytes]:
+        """Start `--simulation`, after `prepare_source`. `close` does not stop it."""
+        interface = local_addresses()[self._host]
+        words = shlex.split(self._settings.simulation or "")
+        words = [word.replace("{interface}", interface) for word in words]
+        return self._simulate(self._writers, self._settings.tasks, words)
+
+    def prepare_source(self) -> list[str]:
+        """Start the hosts of the run's own producer, if any; return overrides for the driver."""
         settings, source, writers = self._settings, self._config.source, self._writers
         self._report_gpus()
         if settings.simulation:
             interface = local_addresses()[self._host]
             self.environment.setdefault("ADIOS2_INTERFACE", interface)
             self.environment.setdefault("BILLOW_INTERFACE", interface)
-            words = [w.replace("{interface}", interface) for w in shlex.split(settings.simulation)]
-            self._simulate(writers, settings.tasks, words)
         elif source.ensemble is not None and writers:
             own = source.ensemble.launcher
             launcher = on_host(own) if own else self._launcher(source.ensemble)
@@ -133,7 +138,9 @@ class Allocation:
             with socket.create_server((self._host, 0)) as free:
                 listen = f"{self._host}:{free.getsockname()[1]}"
             join = [*PYTHON, "-m", "billow", "join", listen, f"--wait={START_S}"]
-            self._simulate(writers[1:], len(writers) - 1, [*settings.container_words, *join])
+            self._hosts = self._simulate(
+                writers[1:], len(writers) - 1, [*settings.container_words, *join]
+            )
             return [f"source.producer.listen={json.dumps(listen)}"]
         return []
 
@@ -143,16 +150,13 @@ class Allocation:
         return ended or not is_alive(self._pids[self.nodes[0]], None)
 
     def close(self) -> None:
-        """Stop the simulation and Ray."""
-        if self.simulation is not None:
-            self.simulation.terminate()
+        """Stop Ray, and the hosts of the run's own producer."""
+        if self._hosts is not None:
+            self._hosts.terminate()
         if self._ray is not None and self._ray.stdin is not None:
             self._ray.stdin.close()
-        for process in filter(None, [self._ray, self.simulation]):
-            for wait_s, escalate in ((STOP_S, process.terminate), (STOP_S / 5, process.kill)):
-                with suppress(subprocess.TimeoutExpired):
-                    process.wait(wait_s)
-                escalate()
+        for process in filter(None, [self._ray, self._hosts]):
+            end_step(process)
 
     @property
     def _host(self) -> str:
@@ -196,7 +200,9 @@ class Allocation:
         own = shlex.join([*options, *self._settings.simulation_option])
         return [*slots.COMMAND, "launch", *place, own]
 
-    def _simulate(self, nodes: Sequence[str], tasks: int, words: Sequence[str]) -> None:
+    def _simulate(
+        self, nodes: Sequence[str], tasks: int, words: Sequence[str]
+    ) -> subprocess.Popen[bytes]:
         ranks, (options, count) = math.ceil(tasks / len(nodes)), self._gpus_of_simulation()
         step = [*_srun(nodes, tasks), f"--cpus-per-task={max(1, self._cpus // ranks)}", *options]
         step += ["--kill-on-bad-exit=1", *self._settings.simulation_option, "--"]
@@ -205,7 +211,7 @@ class Allocation:
         step += words
         log.info("Starting the simulation (output: %s): %s", SIMULATION_LOG, shlex.join(step))
         with (self._folder / SIMULATION_LOG).open("ab") as output:
-            self.simulation = subprocess.Popen(
+            return subprocess.Popen(
                 on_host(step),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -240,6 +246,14 @@ class Allocation:
                 self.head_failed |= report["node"] == self.nodes[0]
             else:
                 self._errors.append(report["why"])
+
+
+def end_step(process: subprocess.Popen[bytes]) -> None:
+    """Wait for an srun that was asked to end, and force it if it does not."""
+    for wait_s, escalate in ((STOP_S, process.terminate), (STOP_S / 5, process.kill)):
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(wait_s)
+        escalate()
 
 
 def _srun(nodes: Sequence[str], tasks: int) -> list[str]:

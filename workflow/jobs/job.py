@@ -7,6 +7,7 @@ job/with_host.sh    what that script starts a container with
 job/code.json       digests of the user's code at the submission to Slurm
 job/job.log         its output, over all requeues
 job/exit_code       written when a Slurm job ends for good
+job/simulation.log  the output of --simulation, whose exit code is in job/simulation_exit_code
 job/cancel          asks a Slurm job to stop without a requeue
 """
 
@@ -19,6 +20,7 @@ from typing import Any, Protocol
 
 from workflow.config.loader import Config, dump_config
 from workflow.errors import ConfigError
+from workflow.state.job_context import SIMULATION_EXIT_CODE
 
 VERSION = 1
 MANIFEST, CONFIG = "job/manifest.json", "job/config.yaml"
@@ -58,7 +60,7 @@ def write_job(folder: Path, config: Config) -> None:
         (folder / "journal").mkdir(parents=True, exist_ok=True)
         (folder / CONFIG).parent.mkdir(exist_ok=True)
         (folder / CONFIG).write_text(dump_config(config))
-        for stale in (EXIT_CODE, CANCEL):
+        for stale in (EXIT_CODE, CANCEL, SIMULATION_EXIT_CODE):
             (folder / stale).unlink(missing_ok=True)
         if not (folder / MANIFEST).exists():
             write_manifest(folder)

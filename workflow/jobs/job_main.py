@@ -6,6 +6,9 @@ SIGTERM                             checkpoint if Ray lasts; Slurm decides about
 job/cancel                          checkpoint, then end
 the driver or Ray's head dies       start again in the same allocation
 actors or links keep failing        the same
+the run finishes or fails           let --simulation finish, then end
+
+That simulation also goes on while the driver and Ray start again.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from workflow.config.loader import read_config
+from workflow.driver.source.live_streams import LiveStreams
 from workflow.errors import (
     BillowError,
     ClusterLost,
@@ -32,13 +36,16 @@ from workflow.errors import (
     QuorumError,
 )
 from workflow.jobs import slurm
-from workflow.jobs.allocation import SIMULATION_LOG, Allocation
+from workflow.jobs.allocation import Allocation
 from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
-from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.jobs.settings import SlurmSettings, flag, flag_action, load_settings
+from workflow.jobs.simulation import Simulation
 from workflow.jobs.submitted_code import changed_code
 from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
+from workflow.state.job_context import JobContext
 from workflow.state.liveness import ending_kind, read_summary
+from workflow.utils.backoff import Backoff
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.processes import PYTHON
 
@@ -46,8 +53,10 @@ log = logging.getLogger(__name__)
 
 DONE, BAD_INPUT, FAILED, INTERRUPTED = 0, 2, 3, 130
 MAX_FRUITLESS = 3  # consecutive starts that may end without a new checkpoint
+FRUITLESS = f"The run started {MAX_FRUITLESS} times without a new checkpoint."
 STARTS = "job/starts"  # a line per start: the job's ID and the checkpoint that it began with
 POLL_S = 0.1
+RELEASE_S = 30.0  # longest interval between searches for a writer that waits for a first reader
 SIGNAL_S = 1.0  # until a signal of Slurm has reached every process of the job
 # A run that fails with one of these errors may go on with new processes.
 INFRASTRUCTURE = (ClusterLost, DeliberateLoss, DeviceFailed, NodeLost, PayloadLost, QuorumError)
@@ -62,12 +71,30 @@ class Supervisor:
         if "SLURM_JOB_ID" not in os.environ:
             raise ConfigError("Slurm's variables are missing. A container must pass them on.")
         self._job = slurm.SlurmJob(os.environ["SLURM_JOB_ID"], folder)
+        self._live = LiveStreams(self._config)
+        self._simulation: Simulation | None = None
         self._signals: set[int] = set()
         for number in STOPS:
             signal.signal(number, lambda received, _: self._signals.add(received))
 
     def run(self) -> int | None:
         """Return the job's exit code, or None if it was requeued."""
+        with owning_descendants():
+            try:
+                code = self._train()
+                if code is not None:
+                    code = self._finish_simulation(code)
+            finally:
+                if self._simulation is not None:
+                    self._simulation.stop("the job ends")
+        try:
+            return self._requeue() if code is None else code
+        except BillowError:
+            self._announce_end()
+            raise
+
+    def _train(self) -> int | None:
+        """Return the run's exit code, or None if the job has to stop first."""
         while not self._stopping():
             with (self._folder / STARTS).open("a") as starts:
                 starts.write(f"{self._position()}\n")
@@ -77,19 +104,26 @@ class Supervisor:
                     ", ".join(changed),
                 )
             code = self._attempt()
-            ended = (read_summary(self._folder) or {}).get("status") == "ended"
-            if (
-                code in (DONE, BAD_INPUT)
-                or (ended and code == FAILED)
-                or (code is not None and not self._stopping())
-            ):
+            if code in (DONE, BAD_INPUT) or (code == FAILED and self._has_ended()):
                 return code
-            if not self._stopping():
-                self._require_progress("See the errors above.")
-                log.warning("Starting again from the last checkpoint.")
-        if self._signals.difference(WARNINGS) or self._cancelled():
+            if self._stopping():
+                break
+            if code is not None:
+                return code
+            if not self._makes_progress():
+                log.error("%s See the errors above.", FRUITLESS)
+                return FAILED
+            log.warning("Starting again from the last checkpoint.")
+        return None
+
+    def _requeue(self) -> int | None:
+        """Requeue a job that was warned of its time limit, or else return its exit code."""
+        if self._cancelled():
+            self._announce_end()
+        if self._must_end():
             return INTERRUPTED
-        self._require_progress("Submit it again with --continue and a longer --time.")
+        if not self._makes_progress():
+            raise ClusterLost(f"{FRUITLESS} Submit it again with --continue and a longer --time.")
         if self._job.status().state != "RUNNING":  # Slurm is already ending or requeueing it
             return INTERRUPTED
         log.info("Requeueing job %s.", self._job.id)
@@ -105,7 +139,7 @@ class Supervisor:
     def _attempt(self) -> int | None:
         """Return the driver's exit code, or None if it or Ray was lost."""
         allocation = Allocation(self._settings, self._config, self._folder)
-        with owning_descendants(), closing(allocation):
+        with owning_descendants(self._simulation_pids), closing(allocation):
             try:
                 allocation.start_ray(self._stopping)
                 log.info("Ray runs at %s on %s.", allocation.address, ", ".join(allocation.nodes))
@@ -113,20 +147,31 @@ class Supervisor:
             except ClusterLost as e:
                 log.error("%s", e)
                 return None
-            if code == INTERRUPTED and (read_summary(self._folder) or {}).get("status") == "ended":
-                code = DONE  # the signal came during the final validation
-            return code if self._simulation_succeeded(allocation, code) else FAILED
+            finally:  # the end of Ray would kill a reader that waits for admission
+                self._live.await_admission(self._cannot_protect_simulation)
+        if code == INTERRUPTED and self._has_ended():
+            return DONE  # the signal came during the final validation
+        return code
 
     def _drive(self, allocation: Allocation) -> int:
         words = [*PYTHON, "-m", "billow", "doctor" if self._doctor else "run"]
         words += [str(self._folder / CONFIG), f"--out={self._folder}"]
         words += [f"--address={allocation.address}"]
         if not self._doctor:
-            words += ["--continue", "--plain", *allocation.start_simulation()]
-        environment, asked = allocation.driver_environment(), False
+            words += ["--continue", "--plain", *allocation.prepare_source()]
+            self._start_simulation(allocation)
+        context = JobContext(
+            folder=str(self._folder),
+            simulation_started=self._simulation.started if self._simulation else None,
+            stops_simulation=self._settings.stop_simulation,
+        )
+        environment = allocation.driver_environment() | context.environment()
+        asked = False
         driver = subprocess.Popen(words, stdin=subprocess.DEVNULL, env=environment)
         try:
             while (code := driver.poll()) is None:
+                if self._simulation is not None:
+                    self._simulation.poll()
                 if allocation.signalled:
                     self._signals.add(signal.SIGUSR1)
                 if allocation.head_lost():
@@ -149,24 +194,62 @@ class Supervisor:
         kind = ending_kind(read_summary(self._folder) or {})
         return kind in {error.__name__ for error in INFRASTRUCTURE}
 
-    def _simulation_succeeded(self, allocation: Allocation, code: int) -> bool:
-        """Let a simulation whose stream has ended finish its other output, and report a failure."""
-        simulation = allocation.simulation
-        ended = code == DONE and (read_summary(self._folder) or {}).get("status") == "ended"
-        if simulation is None or not (ended or code == FAILED):
-            return True
-        while ended and simulation.poll() is None:
-            if self._signals.difference(WARNINGS) or self._cancelled():
+    def _start_simulation(self, allocation: Allocation) -> None:
+        """Start --simulation, or start it again if it was lost along with the run."""
+        if self._settings.simulation and (self._simulation is None or self._simulation.poll()):
+            self._live.announce(f"the run in {self._folder} is starting", returns=True)
+            self._simulation = Simulation(allocation, self._folder)
+
+    def _simulation_pids(self) -> list[int]:
+        return [self._simulation.pid] if self._simulation else []
+
+    def _cannot_protect_simulation(self) -> bool:
+        """Return whether the job has no time left, or is about to end its simulation anyway."""
+        return bool(self._signals) or (self._simulation is not None and self._cancelled())
+
+    def _announce_end(self) -> None:
+        """Tell the simulation that no run returns, unless the run has said so or seen it leave."""
+        notice = self._live.notice()
+        if notice is not None and notice.returns and not self._doctor:
+            self._live.announce(
+                f"the job of the run in {self._folder} has no more training to do", returns=False
+            )
+
+    def _finish_simulation(self, code: int) -> int | None:
+        """Let the simulation go on after the run. Return the exit code, or None to requeue."""
+        self._announce_end()
+        simulation = self._simulation
+        if simulation is None:
+            if code != DONE and not self._doctor:
+                self._live.release_writers()
+                self._live.await_admission(self._cannot_protect_simulation)
+            return code
+        if simulation.poll() is None:
+            if self._settings.stop_simulation and not self._has_ended():
+                simulation.stop("the training is over and the job has --stop-simulation")
+                return code
+            log.info("The training is over. Waiting for the simulation to finish.")
+        releases = Backoff(1.0, RELEASE_S)
+        while simulation.poll() is None:
+            if self._must_end():
                 log.error("The job was stopped before the simulation had exited.")
-                return False
+                return FAILED if self._has_ended() else code or INTERRUPTED
+            if self._stopping() and self._makes_progress() and not self._has_ended():
+                return None  # it continues in the next allocation, as it would with training
+            if releases.is_due():
+                self._live.release_writers()
             time.sleep(POLL_S)
-        if not simulation.poll():
-            return True
-        with (self._folder / SIMULATION_LOG).open("rb") as output:
-            output.seek(max(0, output.seek(0, os.SEEK_END) - 1000))
-            last = output.read().decode(errors="replace")
-        log.error("The simulation exited with code %d:\n%s", simulation.returncode, last)
-        return False
+        if simulation.poll() == 0:
+            return code
+        simulation.report_failure()
+        return code or FAILED
+
+    def _has_ended(self) -> bool:
+        """Return whether the run has reached the end of its data."""
+        return (read_summary(self._folder) or {}).get("status") == "ended"
+
+    def _must_end(self) -> bool:
+        return bool(self._signals.difference(WARNINGS)) or self._cancelled()
 
     def _cancelled(self) -> bool:
         return (self._folder / CANCEL).exists()
@@ -177,13 +260,11 @@ class Supervisor:
     def _position(self) -> str:
         return " ".join([self._job.id, *(p.name for p in list_checkpoints(self._folder)[:1])])
 
-    def _require_progress(self, advice: str) -> None:
+    def _makes_progress(self) -> bool:
+        starts: list[str] = []
         with suppress(FileNotFoundError):
             starts = (self._folder / STARTS).read_text().splitlines()
-            if starts.count(self._position()) >= MAX_FRUITLESS:
-                raise ClusterLost(
-                    f"The run started {MAX_FRUITLESS} times without a new checkpoint. {advice}"
-                )
+        return starts.count(self._position()) < MAX_FRUITLESS
 
 
 def main() -> int:
@@ -192,7 +273,7 @@ def main() -> int:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--doctor", action="store_true", default=False)
     for name in slurm.RUNTIME:
-        parser.add_argument(flag(name), action="append" if name in LISTS else "store")
+        parser.add_argument(flag(name), action=flag_action(name))
     flags = vars(parser.parse_args())
     folder, doctor = flags.pop("folder"), flags.pop("doctor")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s billow job: %(message)s")

@@ -85,6 +85,9 @@ class SlurmSettings(ConfigSection):
     simulation_option: list[Option] = Field(
         [], description="an srun option of the simulation, such as mpi=pmix; repeatable"
     )
+    stop_simulation: bool = Field(
+        False, description="stop --simulation when the training is over (default: let it finish)"
+    )
 
     @field_validator("option")
     @classmethod
@@ -102,6 +105,8 @@ class SlurmSettings(ConfigSection):
             raise ValueError("--warning must be shorter than --time")
         if self.simulation_tasks and not self.simulation:
             raise ValueError("--simulation-tasks needs --simulation")
+        if self.stop_simulation and not self.simulation:
+            raise ValueError("--stop-simulation needs --simulation")
         if self.tasks < self.simulation_nodes:
             raise ValueError("--simulation-tasks must be at least --simulation-nodes")
         for name in ("simulation", "container"):
@@ -167,6 +172,13 @@ LISTS = tuple(name for name, field in SlurmSettings.model_fields.items() if fiel
 def flag(name: str) -> str:
     """Return the command-line flag of a setting."""
     return f"--{name.replace('_', '-')}"
+
+
+def flag_action(name: str) -> str:
+    """Return the argparse action of a setting's flag."""
+    if SlurmSettings.model_fields[name].annotation is bool:
+        return "store_true"
+    return "append" if name in LISTS else "store"
 
 
 def load_settings(profile: Path | None, flags: Mapping[str, Any]) -> SlurmSettings:

@@ -26,6 +26,7 @@ RUNTIME = (
     "simulation_nodes",
     "simulation_tasks",
     "simulation_option",
+    "stop_simulation",
 )
 SHARING = {"--cpus-per-task", "--cpus-per-gpu", "--oversubscribe", "--exclusive"}
 FINAL = {
@@ -88,6 +89,9 @@ def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bo
     start = [f"exec {shlex.join(main)}", shlex.quote(str(folder))]
     for key in RUNTIME:
         value = getattr(settings, key)
+        if value is True:
+            start.append(flag(key))
+            continue
         each = value if key in LISTS else [value]
         start += [f"{flag(key)}={shlex.quote(str(item))}" for item in each if item]
     lines = [

@@ -164,6 +164,10 @@ class Ledger:
         """Record how many boxes one reader has seen since it opened the stream."""
         self._reader_counts[stream] = max(self._reader_counts.get(stream, 0), boxes)
 
+    def forget_reader_counts(self, stream: str) -> None:
+        """Undo `reader_counted`, because the readers were in another file."""
+        self._reader_counts.pop(stream, None)
+
     def reconcile(self) -> None:
         """Compare the entries with the readers' own counts; a shortfall keeps the ledger open.
 

@@ -31,6 +31,7 @@ from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadat
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.state.liveness import ending_kind, ending_word
+from workflow.state.simulation_outlook import describe_outlook
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled
@@ -91,8 +92,10 @@ def _training(summary: Summary) -> Rows:
     if bottleneck := summary.get("bottleneck"):
         text += f"; bottleneck: {bottleneck['stage']}"
     yield "training", text
-    if wait := describe_wait(summary.get("simulation_wait")):
-        yield "simulation", spelled(wait)
+    wait = spelled(describe_wait(summary.get("simulation_wait")))
+    outlook = describe_outlook(summary.get("simulation_outlook"))
+    if wait or outlook:
+        yield "simulation", "\n".join(filter(None, [wait, outlook]))
 
 
 def _validation(summary: Summary) -> Rows:

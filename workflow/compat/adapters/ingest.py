@@ -15,6 +15,7 @@ from workflow.ingest.actors.cursor import MakeReader, StreamCursor
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import (
+    Admission,
     IterationInfo,
     JournalEvent,
     PollResult,
@@ -54,7 +55,8 @@ class Inlet(StreamCursor):
 
     def open(self, stream: str, contact: Contact) -> Any:
         began = time.monotonic()
-        super().open(stream, contact)
+        while super().open(stream, contact) is Admission.PENDING:
+            pass
         return {"name": self._name, "opened_s": time.monotonic() - began}
 
     def look(self) -> Fields | None:
@@ -87,7 +89,8 @@ class Transit(TransformActor):
 
     def open(self, stream: str, contact: Contact) -> Any:
         began = time.monotonic()
-        super().open(stream, contact)
+        while super().open(stream, contact) is Admission.PENDING:
+            pass
         return {"name": self.name, "opened_s": time.monotonic() - began}
 
     def look(self) -> Fields | None:
@@ -155,7 +158,8 @@ class Handout(SecondaryStreamActor):
 
     def open(self, stream: str, contact: Contact) -> Any:
         began = time.monotonic()
-        super().open(stream, contact)
+        while super().open(stream, contact) is Admission.PENDING:
+            pass
         return {"name": self._cursor._name, "opened_s": time.monotonic() - began}
 
     def look(self, keep: bool) -> Fields | None:

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from workflow.config.loader import Config, dump_config, load_config
-from workflow.config.schema import ClusterConfig
+from workflow.config.loader import Config, dump_config, load_config, parse
 from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import run_file
-from workflow.state.liveness import confirmed_status, read_summary
+from workflow.state.liveness import LIMITS, SUMMARY, confirmed_status, ending_kind, read_summary
+from workflow.streams.files.queue import last_written_ns
 
 JOB = "job"  # the subfolder that `billow submit` writes
 ENDED = (
-    "This run has already finished: it has trained on all of its source's data. To train on from "
-    "replay, raise limits.steps_after_end."
+    "it has trained on all of its source's data. To train on from replay, raise "
+    "limits.steps_after_end."
 )
 OUTPUTS = (
     "journal/*.jsonl", "checkpoints", "loggers", "logs", "members", "page.state*", "recording",
@@ -40,40 +41,57 @@ def check_folder(folder: Path) -> None:
         )
 
 
-def finished_summary(folder: Path, config: Config) -> dict[str, Any] | None:
-    """Return the run's summary if it has already finished with this config."""
+def finished_summary(
+    folder: Path, config: Config, *, iterations: int | None
+) -> dict[str, Any] | None:
+    """Return the run's summary if going on with this config would add nothing.
+
+    A run has finished at a limit, or at the end of a source that cannot have more data. A live or
+    followed source always can, as its simulation may continue in another job.
+
+    Args:
+        folder: The run folder.
+        config: The config to go on with.
+        iterations: The number of outputs that its source has now, if that is known.
+    """
     summary = read_summary(folder)
     if summary is None or summary.get("status") == "failed":
         return None
-    if summary.get("signal") and summary.get("status") != "ended":
+    before = load_config(folder / "config.yaml")
+    if _settings_of_work(before) != _settings_of_work(config):
         return None
-    before, now = (
-        dump_config(each.model_copy(update={"cluster": ClusterConfig()}), complete=True)
-        for each in (load_config(folder / "config.yaml"), config)
-    )
-    return {**summary, "signal": None} if before == now else None
+    if summary.get("status") == "ended":
+        has_more_steps = config.limits.steps_after_end > before.limits.steps_after_end
+        has_same_length = iterations == summary.get("iterations")
+        has_same_data = config.source.contact is None or (
+            has_same_length and not _may_have_new_output(folder, config)
+        )
+        is_finished = has_same_data and not has_more_steps
+    else:
+        is_at_limit = ending_kind(summary) in LIMITS or not summary.get("signal")
+        is_finished = is_at_limit and before.limits == config.limits
+    return {**summary, "signal": None} if is_finished else None
 
 
-def ended_summary(plan: Plan, saved: resume.LoadedCheckpoint) -> dict[str, Any] | None:
-    """Return the summary of a run that has ended, if resuming it with this plan adds nothing."""
-    summary = read_summary(saved.home)
-    if summary is None or summary.get("status") != "ended":
-        return None
-    if saved.facts["step"] != summary.get("training_steps"):
-        return None
-    if resume.has_unfit_samples(plan, saved):
-        return None
-    before = load_config(saved.home / "config.yaml")
-    now = resume.as_begun(plan, saved.facts).config
-    if now.limits.steps_after_end > before.limits.steps_after_end:
-        return None
-    sections = {"source", "replay", "validation", "callbacks"}
-    if before.model_dump(include=sections) != now.model_dump(include=sections):
-        return None
-    may_have_grown = now.source.follow or plan.iterations != summary.get("iterations")
-    if now.source.contact is not None and may_have_grown:
-        return None
-    return {**summary, "signal": None}
+def describe_finished(folder: Path, summary: Mapping[str, Any]) -> str:
+    """Say why a result of `finished_summary` leaves nothing to do."""
+    why = ENDED if summary["status"] == "ended" else f"it has stopped ({summary['reason']})."
+    return f"The run in {folder} has already finished: {why}"
+
+
+def _settings_of_work(config: Config) -> dict[str, Any]:
+    """Return the settings whose change can give a finished run more to do."""
+    stored, _ = parse(dump_config(config), "config.yaml")  # with absolute paths
+    sections = {name: stored[name] for name in ("source", "replay", "validation", "callbacks")}
+    return sections | {"chain": stored["transforms"]["chain"]}
+
+
+def _may_have_new_output(folder: Path, config: Config) -> bool:
+    source = config.source
+    if source.follow or source.stream.engine == "sst":
+        return True
+    written_ns = last_written_ns(Path(str(source.contact)), source.stream.engine)
+    return written_ns > (folder / SUMMARY).stat().st_mtime_ns
 
 
 def prepare(folder: Path, plan: Plan, *, driver_dead: bool) -> resume.LoadedCheckpoint | None:

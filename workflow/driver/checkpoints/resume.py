@@ -2,7 +2,8 @@
 
 A producer started by the run recomputes from its seed, and a file is read from the beginning. In
 both cases the iterations that the checkpoint covers are skipped. An external live stream continues
-as a new restart generation, and what it sent after the checkpoint is counted as lost.
+as a new restart generation, and what it sent after the checkpoint is counted as lost. So does a
+file that turns out to have been replaced.
 
 An incomplete checkpoint supplies the weights, and the last complete one the rest. See `catch_up`.
 For a resume that changes `unroll`, see `curriculum`.
@@ -587,6 +588,18 @@ def drop_unfinished_boxes(
         if key not in driver.ledger.entries:
             driver.ledger.produced(key)
             driver.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
+
+
+def account_for_replaced_file(driver: DriverContext, saved: LoadedCheckpoint) -> None:
+    """Enter what `restore_data` left out because it expected the file to be read again."""
+    stream = saved.rest.plain["position"]["stream"]
+    unnumbered = driver.ledger.unnumbered
+    for key in [key for key in unnumbered if key[0] == stream]:  # these were of the new file
+        del unnumbered[key]
+    for name, fate, why, boxes in saved.rest.plain.get("unnumbered", ()):
+        unnumbered[name, BoxOutcome(fate), why] = boxes
+    driver.ledger.forget_reader_counts(stream)
+    drop_unfinished_boxes(driver, saved)
 
 
 def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:

@@ -16,11 +16,14 @@ from workflow.driver.source.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.state.job_context import SIMULATION_LOG, JobContext
 from workflow.state.journal import Journal
+from workflow.state.journal_reader import events_reversed
 from workflow.state.waits import STALLED_S, with_start
-from workflow.streams.files.queue import SCAN_S
-from workflow.streams.files.series import resolve_source
+from workflow.streams.files.queue import SCAN_S, last_written_ns
+from workflow.streams.files.series import is_series, resolve_source
 from workflow.streams.sst.contact import Contact
+from workflow.streams.status import OVER
 from workflow.training.protocols import Progress
 from workflow.types import StreamState
 from workflow.utils.backoff import SEARCH_S, Backoff
@@ -43,6 +46,7 @@ class SourceSupervisor:
 
     Attributes:
         reconnections: The number of generations after the first that were reached.
+        file_was_replaced: Whether a resumed run has found another file than it had read.
     """
 
     def __init__(
@@ -59,6 +63,9 @@ class SourceSupervisor:
         self._config = config
         self._journal = journal
         self.reconnections = 0
+        self.file_was_replaced = False
+        self._job = JobContext.of_this_process()
+        self._old_until = self._end_of_old_output()
         self._timeout_s = config.source.stream.open_timeout_s  # for connecting
         self._extra_steps = 0  # from replay, while the producer was lost
         self._logged_generation = 0  # the last whose loss was logged
@@ -107,6 +114,23 @@ class SourceSupervisor:
                 self._next_generation()
         self._train_meanwhile()
 
+    def writer_has_left(self) -> bool:
+        """Return whether the writer has closed its stream or died, rather than stalled."""
+        return self._ingest.status.over() and not self._stall_reason
+
+    def reopen_replaced_file(self) -> bool:
+        """If a resumed run has found another file, read it as a new generation, and return True."""
+        if not (self._ingest.over() and self._ingest.in_flight.is_other_file()):
+            return False
+        self.file_was_replaced = True
+        self.source.again()
+        log.warning(
+            "%s has been replaced since the checkpoint. All its outputs are read, as stream '%s'.",
+            *(self._config.source.contact, self.source.name),
+        )
+        self.begin()
+        return True
+
     def waiting_for(self) -> str:
         """Describe a long wait for another program's stream to appear, or return ""."""
         ingest = self._ingest
@@ -150,16 +174,26 @@ class SourceSupervisor:
     def _find_contact(self) -> None:
         """Poll for connection details, which may replace stale ones, until the timeout."""
         ingest = self._ingest
+        exit_code = self._job.simulation_exit_code() if self._job else None  # before the search
+        if self._job_simulation_lives():
+            self._deadline = time.monotonic() + self._timeout_s
+        is_overdue = exit_code is not None or time.monotonic() > self._deadline
         awaits_files = ingest.contact is None and self._config.source.follow
-        if awaits_files and time.monotonic() <= self._deadline and not self._searches.is_due():
+        if awaits_files and not (is_overdue or self._searches.is_due()):
             return
         contact, self._no_contact_reason = self.source.look()
+        if awaits_files and contact is not None and not is_overdue and self._has_only_old_output():
+            self._no_contact_reason = "its output is that of an earlier start"
+            return
         if contact is not None and contact != ingest.contact:
             self._use_contact(contact)
         untried = ingest.contact is not None and not ingest.refusal
-        if time.monotonic() <= self._deadline or untried or ingest.opening():
+        if not is_overdue or untried or ingest.opening():
             return  # the coordinator has its own timeout for readers that are slow to start
         why = ingest.refusal or self._no_contact_reason
+        if exit_code is not None:
+            self._end_with_simulation(exit_code, why)
+            return
         problem = self._with_missing_streams(f"no writer within {self._timeout_s:g} s ({why})")
         if self.source.epoch == self.source.first:
             raise StreamTimeout(
@@ -171,11 +205,55 @@ class SourceSupervisor:
         self._reconnect_error = f"; reconnecting failed: {problem}"
         ingest.give_up()
 
+    def _job_simulation_lives(self) -> bool:
+        return self._job is not None and self._job.simulation_lives()
+
+    def _end_with_simulation(self, exit_code: int, why: str) -> None:
+        """End the wait for the stream of the job's simulation, which has exited."""
+        if exit_code == 0 and self._training.steps:  # it had nothing more to send
+            self._ingest.give_up(StreamState.ENDED)
+            return
+        raise StreamBroken(
+            f"The simulation exited with code {exit_code} before the run could open "
+            f"{self._config.source.contact} ({why}). Its output is in {SIMULATION_LOG}."
+        )
+
+    def _files(self) -> Path:
+        source = self._config.source
+        return resolve_source(Path(str(source.contact)), source.stream.engine)
+
+    def _end_of_old_output(self) -> float:
+        """Return the Unix time before which followed files were left by an earlier simulation.
+
+        The run waits for them to change, or it could end before the present one has written.
+        """
+        if self.source.live or not self._config.source.follow:
+            return 0.0
+        if self._job is not None and self._job.simulation_started is not None:
+            return self._job.simulation_started
+        if not self._files().is_dir():  # only folders mark their end, so the readers wait anyway
+            return 0.0
+        for _, event in events_reversed(self._journal.path, ["stream/state"]):
+            return float(event["t"]) if StreamState(event["value"]) in OVER else 0.0
+        return 0.0
+
+    def _has_only_old_output(self) -> bool:
+        if not self._old_until:
+            return False
+        return (
+            last_written_ns(self._files(), self._config.source.stream.engine) / 1e9
+            < self._old_until
+        )
+
     def _use_contact(self, contact: Contact) -> None:
+        self._old_until = 0.0
+        if self._config.source.contact is not None and not self.source.live:
+            self._ingest.in_flight.reads_one_file = not is_series(self._files())
         if self._config.source.contact is None:  # the run's own producer has started
             self._timeout_s = self._config.source.stream.open_timeout_s
             self._deadline = time.monotonic() + self._timeout_s
-        if self.source.epoch > self.source.first and self._ingest.contact is None:
+        follows_loss = self.source.epoch > self.source.first + self.file_was_replaced
+        if follows_loss and self._ingest.contact is None:
             self.reconnections += 1
         self._ingest.set_contact(contact)
         self._journal.write(
@@ -226,6 +304,8 @@ class SourceSupervisor:
             return  # the readers apply the idle timeout; they see whether a file still grows
         if source.ensemble is not None:
             return  # members may wait in a batch queue; each has its own timeout
+        if not begun and self._job_simulation_lives():
+            return
         if source.contact is not None and self._ingest.admission_wait_s():
             return  # a writer that died would have refused the readers
         if not (join.connected() or join.awaits_admission() or begun):
@@ -325,15 +405,14 @@ class SourceSupervisor:
         """Describe a producer failure after the stream closed normally, or return ""."""
         self.source.wait_gone(EXIT_S)
         source = self._config.source
-        if source.follow and not self.source.live:
-            path = resolve_source(Path(str(source.contact)), source.stream.engine)
-            if not path.is_dir():  # a BP folder or an archive marks its own end
-                log.warning(
-                    "Stopped following %s after %g s without new output. If the simulation is "
-                    "still running, raise source.idle_timeout_s.",
-                    source.contact,
-                    source.idle_timeout_s,
-                )
+        # A BP folder or an archive marks its own end.
+        if source.follow and not self.source.live and not self._files().is_dir():
+            log.warning(
+                "Stopped following %s after %g s without new output. If the simulation is "
+                "still running, raise source.idle_timeout_s.",
+                source.contact,
+                source.idle_timeout_s,
+            )
         why = self.source.lost()
         if not why:
             return ""

@@ -373,6 +373,9 @@ class IngestCoordinator:
             assert info is not None
             repeated = self.in_flight.order.is_repeat(reader.position)
             if not repeated and self.in_flight.is_new(info.number):
+                if self.in_flight.is_other_file():
+                    self.give_up(StreamState.ENDED)  # it is opened again, as a new stream
+                    return
                 if not readers.can_assign(reader, self.readers.values()):
                     continue
                 eligible = readers.eligible_readers(reader.position, self.readers.values())

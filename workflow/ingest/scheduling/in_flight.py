@@ -104,6 +104,7 @@ class InFlight:
     Attributes:
         groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
         ready: The finished iterations, oldest first, until replay takes them.
+        reads_one_file: Whether the source is a single file, which its writer may replace.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
         records: The records of that iteration.
@@ -158,6 +159,7 @@ class InFlight:
         self._ranges = self._check.contract.ranges
         self._has_spectra = has_spectra
         self._has_compared = False
+        self.reads_one_file = False
         self._resumed = False
 
         self.outcomes = OutcomeLog(ledger, journal)
@@ -172,15 +174,15 @@ class InFlight:
         self.read_s = 0.0
         self.compute_s = 0.0
         self.idle_s = 0.0
-        self._replayed: dict[int, int] = {}  # ordinals of those that stateful stages see again
         self._reset("")
 
     # ------------------------------------------------------------ the stream
 
     def begin(self, stream: str) -> None:
         """Switch to a new stream."""
-        for key in self.order.unassigned():
-            self._ledger.produced(key)
+        if not self.is_other_file():  # whose iterations the new stream reads again
+            for key in self.order.unassigned():
+                self._ledger.produced(key)
         self._reset(stream)
 
     def _reset(self, stream: str) -> None:
@@ -199,6 +201,9 @@ class InFlight:
         self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
         self._fingerprints: dict[int, tuple[int, int]] = {}  # of the latest, by iteration
         self._to_repeat: list[int] = []  # the iteration, box and checksum that a resume reads again
+        self._consumed: set[int] = set()  # the first and the last iteration before a resume
+        self._replayed: dict[int, int] = {}  # ordinals of those that stateful stages see again
+        self._has_other_values = False  # in `_to_repeat`
 
     def arrived(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
@@ -221,6 +226,16 @@ class InFlight:
     def is_new(self, number: int) -> bool:
         """Return whether an iteration has not been assigned yet."""
         return number not in self._assigned
+
+    def is_other_file(self) -> bool:
+        """Return whether a resumed run's file does not begin with what the run has consumed.
+
+        Ask this at the first new iteration, or at the end of the file.
+        """
+        if self.begun or not self.reads_one_file or self.order.unreadable_count:
+            return False
+        lacks_some = any(number not in self.order.first for number in self._consumed)
+        return self._has_other_values or (lacks_some and len(self.order.first) > 0)
 
     def pending(self) -> list[InFlightIteration]:
         """Return the assigned but unfinished iterations, oldest first."""
@@ -467,7 +482,8 @@ class InFlight:
             or [result.iteration, result.fingerprint[0]] != self._to_repeat[:2]
         ):
             return
-        if result.fingerprint[1] != self._to_repeat[2]:
+        self._has_other_values = result.fingerprint[1] != self._to_repeat[2]
+        if self._has_other_values and not self.is_other_file():
             log.warning(
                 "The source does not repeat its outputs: iteration %d has other values than before "
                 "the resume. No time window spans the change, but static fields keep their earlier "
@@ -703,6 +719,8 @@ class InFlight:
             in_ledger = {key.iteration for key in keys if key.stream == self.stream}
             self._assigned = Progressions(in_ledger.union(position["recent"]))
             self._recent.extend(position["recent"])
+            if in_ledger and self._recent:
+                self._consumed = {min(in_ledger), self._recent[-1]}
         self.earlier = position["iterations"]
         if "held_out" in position:  # absent from older checkpoints
             self._held_out.load_state(position["held_out"])

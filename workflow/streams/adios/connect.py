@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -43,6 +43,7 @@ from workflow.streams.sst.contact import (
     read_contact,
     writer_note_path,
 )
+from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.streams.sst.routes import interface_towards
 from workflow.streams.sst.tuning import NoDelaySockets
@@ -73,12 +74,13 @@ def open_sst(
     name: str,
     deadline_s: float,
     watched: bool = True,
+    on_admitted: Callable[[], None] = lambda: None,
 ) -> OpenEngine:
     """Connect to a stream, retrying a missing or stale contact file until the deadline.
 
     ADIOS2's Open cannot be interrupted. If `watched`, a watchdog prints the reason and kills a
     process that hangs past the deadline. A contact file whose writer is known to be dead or
-    suspended is not used.
+    suspended is not used. `on_admitted` is called before the writer can close its gate.
 
     Raises:
         StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
@@ -93,8 +95,10 @@ def open_sst(
             found, why = read_contact(path) if contact is None else (contact, "")
             if found is not None:
                 try:
-                    with private_contact_file(found) as file:
-                        return _open_with_unique_id(file, parameters, path, found)
+                    with Gate(path).passing(found), private_contact_file(found) as file:
+                        opened = _open_with_unique_id(file, parameters, path, found)
+                        on_admitted()
+                        return opened
                 except RuntimeError as e:
                     # A writer that was killed while opening cannot be told from a predecessor.
                     last = replace(writer_note_path(path), contact="").life()

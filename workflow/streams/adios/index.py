@@ -69,6 +69,7 @@ class IndexCache:
 
     def __init__(self) -> None:
         self._step: int | None = None
+        self._had_attributes = False  # in that step, of one of Billow's writers
         self.attribute_values: dict[str, Any] = {}  # cached attributes; None if absent
         self.names: set[str] = set()  # all attribute names, filled on first use
         self._types: dict[str, np.dtype[Any]] = {}  # of the variables, by sorted name
@@ -80,7 +81,10 @@ class IndexCache:
 
     def turn(self, step: int, changed: str | None) -> None:
         """Advance to a step, invalidating the changed attributes, or all if those are unknown."""
-        if changed is None or self._step is None or step != self._step + 1:
+        # A late reader may begin with a step that only admits readers, and has no attributes.
+        follows_known_step = self._had_attributes and step - 1 == self._step
+        self._had_attributes = changed is not None
+        if changed is None or not follows_known_step:
             self.attribute_values.clear()
             self.names.clear()
             self.alike, self._groups = False, []

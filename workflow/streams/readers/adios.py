@@ -183,11 +183,11 @@ class AdiosReader(StepReader):
                 name=self.name,
                 deadline_s=self._deadline_s,
                 watched=not self._wait_s,
+                on_admitted=lambda: self._status_file.write(ReaderPhase.INSIDE),
             )
         except BaseException:
             self._status_file.remove()
             raise
-        self._status_file.write(ReaderPhase.INSIDE)
         if opened.number is not None:
             opened.number.let_go()
         return opened

@@ -39,8 +39,9 @@ class Writer:
         with billow.Writer("heat.sst") as writer:
             writer.write(step, {"u": u})
 
-    A stream blocks until a run connects, and whenever the run falls behind. If the block raises
-    an exception, the run receives the earlier steps and then reports a lost simulation. Only the
+    A stream blocks until a run connects, and whenever the run falls behind. Once the run has
+    finished or failed, steps are discarded and the simulation goes on. If the block raises an
+    exception, the run receives the earlier steps and then reports a lost simulation. Only the
     calling thread is blocked, so the run can be in another thread of the same process.
 
     Args:
@@ -52,8 +53,8 @@ class Writer:
         units: By record, such as "u" or "e/momentum": a text ("km/s", "eV"), a factor that converts
             to SI, or a `Unit`.
         parameters: Numbers that describe the simulation, available as `Frame.parameters`.
-        wait: If the run disconnects, wait for it to be resumed. If False, steps are discarded
-            meanwhile.
+        wait: If a signal stops or kills the run, say so and wait for it to be resumed. If False,
+            steps are discarded meanwhile.
         engine_parameters: ADIOS2 parameters, such as {"NetworkInterface": "ib0"}. By default a
             stream is reachable only from this machine.
 
@@ -160,23 +161,21 @@ class Writer:
 def _open(place: Path, parameters: Mapping[str, str], *, wait: bool) -> AdiosWriter | ProxyWriter:
     """Open a file or stream. A stream gets a helper process if its reader may be in this one."""
     engine = ENGINES[place.suffix]
+    is_member = os.environ.get(OUTPUT) == str(place)  # it ends with the run that started it
+    setup = WriterSetup(
+        engine=engine,
+        path=place,
+        parameters=parameters,
+        waits_for_reader=wait,
+        of_simulation=engine == "SST" and not is_member,
+    )
     # A writer that needs no reader to open can be followed by a thread that reads.
     opens_at_once = str(parameters.get("RendezvousReaderCount")) == "0"
     threads = threading.current_thread() is not threading.main_thread()
     if engine == "SST" and (threads or threading.active_count() > 1 or opens_at_once):
-        setup = WriterSetup(engine=engine, path=place, parameters=parameters, waits_for_reader=wait)
         return ProxyWriter(setup)
-    from workflow.streams.writers.adios import AdiosWriter  # loads ADIOS2
-
     with _interruptible():
-        return AdiosWriter(
-            engine,
-            place,
-            None,
-            parameters=parameters,
-            encoding="variable_based",
-            waits_for_reader=wait,
-        )
+        return setup.open()
 
 
 @contextmanager

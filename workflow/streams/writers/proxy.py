@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from workflow.errors import StreamBroken
 from workflow.process.channel import SharedMemoryBuffer
@@ -19,6 +20,9 @@ from workflow.process.helper import HelperLost, HelperProcess
 from workflow.process.service import Service
 from workflow.streams.openpmd.schema import Encoding, Layout
 from workflow.types import Array, Frame, Missed, Series
+
+if TYPE_CHECKING:
+    from workflow.streams.writers.adios import AdiosWriter
 
 CHECK_S = 0.05  # interval between the calls of `while_waiting`
 
@@ -33,7 +37,28 @@ class WriterSetup:
     series: Series | None = None
     encoding: Encoding = "variable_based"
     waits_for_reader: bool = False
+    of_simulation: bool = False  # open a `SimulationWriter`
     attributes: Mapping[str, str] = field(default_factory=dict)
+
+    def open(self) -> AdiosWriter:
+        """Open the writer in this process, which loads ADIOS2."""
+        from workflow.streams.writers.adios import AdiosWriter
+        from workflow.streams.writers.simulation import SimulationWriter
+
+        if self.of_simulation:
+            return SimulationWriter(
+                self.path, parameters=self.parameters, waits_for_reader=self.waits_for_reader
+            )
+        writer = AdiosWriter(
+            self.engine,
+            self.path,
+            self.series,
+            parameters=self.parameters,
+            encoding=self.encoding,
+            waits_for_reader=self.waits_for_reader,
+        )
+        writer.define_attributes(self.attributes)
+        return writer
 
 
 @dataclass(frozen=True)
@@ -47,21 +72,8 @@ class WriterReport:
 class WriterService(Service):
     """The `AdiosWriter` in the helper process."""
 
-    def __init__(self) -> None:
-        from workflow.streams.writers.adios import AdiosWriter  # only the helper loads ADIOS2
-
-        self._writer_class = AdiosWriter
-
     def open(self, setup: WriterSetup) -> WriterReport:
-        self._writer = self._writer_class(
-            setup.engine,
-            setup.path,
-            setup.series,
-            parameters=setup.parameters,
-            encoding=setup.encoding,
-            waits_for_reader=setup.waits_for_reader,
-        )
-        self._writer.define_attributes(setup.attributes)
+        self._writer = setup.open()
         return self._report()
 
     def put(self, frames: Sequence[Frame]) -> WriterReport:
