@@ -10,7 +10,7 @@ from learners.replica import validation
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import CONFIG, Fault, Schedule, execute
 from tests.support.runs import small_config
-from workflow.driver.checkpoints import divergence, resume
+from workflow.driver.checkpoints import checkpointer, divergence, resume
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.state.checkpoint import checkpoint_path, list_checkpoints, read_metadata
@@ -208,3 +208,22 @@ def test_a_resume_ends_like_the_whole_run(tmp_path, faults):
         assert summary[key] == whole[key], key
     for name in ("sample/insert", "stream/iteration"):
         assert values(continued, name) == values(events, name), name
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("ranking", [(), ("held_out.patience=50",)])
+def test_checkpoints_by_time_change_no_result_and_resume_exactly(tmp_path, monkeypatch, ranking):
+    schedule = replace(CALM, work=(*WORK, *ranking), step_s=0.3)
+    (tmp_path / "usual").mkdir()
+    usual, _ = execute(schedule, tmp_path / "usual")
+    monkeypatch.setattr(checkpointer, "UNSAVED_S", 3.0)
+    summary, events = execute(schedule, tmp_path)
+    steps = [step for step, _ in values(events, "checkpoint/written")]
+    by_time = [step for step in steps[:-1] if step % EVERY]
+    assert len(by_time) >= 3
+    saved = resume.read(checkpoint_path(tmp_path / "run", by_time[-2]))
+    folder = resume.prepare_folder(saved, tmp_path / "resumed")
+    built = plan(small_config(tmp_path, *schedule.work, "learners.count=1", text=CONFIG))
+    again = Run(built, folder, inline=True, saved=saved).go()
+    for key in ("weights_digest", "best"):
+        assert usual[key] == summary[key] == again[key]

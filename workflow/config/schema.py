@@ -326,7 +326,7 @@ class LearnersConfig(ConfigSection):
     checkpoint_every: Steps = Field(
         200,
         description="Training steps between checkpoints. Unless this is set, a fast run "
-        "[leaves some out](fault-tolerance.md#stop-a-run).",
+        "[leaves some out](fault-tolerance.md#stop-a-run). A slow one adds some by time.",
     )
     keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
     timeout_s: Seconds = Field(

@@ -80,7 +80,11 @@ class StreamConfig(ConfigSection):
     spill_mb: Count = Field(
         1024, description="With `spill`: MiB that may be queued on disk in the run folder."
     )
-    open_timeout_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
+    open_timeout_s: Seconds = Field(
+        60.0,
+        description="Seconds to wait for the stream to appear. A job waits for as long as its "
+        "`--simulation` runs.",
+    )
     idle_timeout_s: Seconds = Field(
         10.0,
         description="Seconds without new data before the stream is reported as stalled. A slow "

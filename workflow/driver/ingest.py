@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -24,6 +25,8 @@ from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.replay.pacing import make_pacing
 
+log = logging.getLogger(__name__)
+
 
 def build_ingest(
     driver: DriverContext, plan: Plan, source: Source, actors: ActorFactory, *, inline: bool
@@ -39,6 +42,8 @@ def build_ingest(
     """
     config = plan.config
     count = _count_actors(plan, source, inline=inline)
+    if source.live and count > 1:
+        _warn_of_skipping_readers(config)
     ordered = _ordered_stages(driver, plan, actors.groups, actors=count)
     windows = None if ordered is None else ordered.holders
     coordinator: Callable[..., IngestCoordinator]
@@ -73,6 +78,17 @@ def build_ingest(
         backlog=_allows_backlog(config),
         choice=BoxChoice.of(config, plan.chain),
     )
+
+
+def _warn_of_skipping_readers(config: Config) -> None:
+    for name, value in config.source.stream.parameters.items():
+        is_set = str(value).lower() in ("true", "yes", "on", "1")
+        if name.lower() == "alwaysprovidelatesttimestep" and is_set:
+            log.warning(
+                "With source.stream.parameters.%s, each reader skips other outputs, so most are "
+                "lost. Remove it, or set transforms.count=1.",
+                name,
+            )
 
 
 def _allows_backlog(config: Config) -> bool:

@@ -84,3 +84,11 @@ def test_a_reader_starts_with_room_for_its_variables_unless_somebody_chose():
     other = reader_environment({TUNABLES: "glibc.malloc.check=1", "HOME": "/"})
     assert other == {TUNABLES: f"glibc.malloc.check=1:{CACHE}={BLOCKS}", "HOME": "/"}
     assert reader_environment({TUNABLES: f"{CACHE}=7"}) == {TUNABLES: f"{CACHE}=7"}
+
+
+def test_attributes_that_a_late_readers_empty_step_lacked_are_asked_for_again():
+    cache = IndexCache()
+    cache.turn(7, None)
+    cache.attribute_values["/openPMD"] = None
+    cache.turn(8, "/data/time")
+    assert "/openPMD" not in cache.attribute_values

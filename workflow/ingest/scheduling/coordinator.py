@@ -33,6 +33,7 @@ from workflow.errors import (
     IterationSkipped,
     NodeLost,
     StreamBroken,
+    StreamError,
     StreamTimeout,
 )
 from workflow.ingest.actors import packing
@@ -58,13 +59,18 @@ from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
-from workflow.state.waits import with_start
+from workflow.state.waits import STALLED_S, with_start
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
 from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
+
+DISAGREEMENT = (
+    "the readers get different outputs; set the simulation's SST parameter "
+    "StepDistributionMode=AllToAll, or transforms.count=1"
+)
 
 Handler = Callable[[ReaderState, Any], None]  # receives the first result of a reader's call
 
@@ -251,11 +257,16 @@ class IngestCoordinator:
             return 0.0
         return time.monotonic() - min(began)
 
+    def _disagreement_s(self) -> float:
+        return readers.disagreement_s(self.readers.values()) if self._live else 0.0
+
     def waiting_for(self) -> str:
         """Describe what a stalled stream waits for, or return ""."""
         waited_s = self.admission_wait_s()
         if waited_s > readers.HANDSHAKE_S:
             return with_start("the simulation admits the readers at its next output", waited_s)
+        if self._disagreement_s() > STALLED_S:
+            return with_start(DISAGREEMENT, self._disagreement_s())
         lagging = self.stream_join.lagging()
         if not self.status.stalled_s():
             return lagging
@@ -484,6 +495,12 @@ class IngestCoordinator:
     ) -> None:
         reader.call = None
         reader.empty = polled is None or polled.iteration is None
+        if not reader.empty:
+            reader.empty_since = None
+        elif reader.empty_since is None:
+            reader.empty_since = time.monotonic()
+        elif self._disagreement_s() > max(self._timeout_s, STALLED_S):  # it blocks the simulation
+            raise StreamError(f"Stream '{self.stream}': {DISAGREEMENT}.")
         if polled is None:
             return
         self._log_warnings(reader, polled.warnings)

@@ -78,6 +78,7 @@ class ReaderState:
     held: IterationInfo | None = None  # the iteration that it holds open, until it is sent boxes
     held_at: float = 0.0
     empty: bool = False  # its last poll found no new iteration
+    empty_since: float | None = None  # of the first such poll after its last iteration
     connection: Connection = Connection.CLOSED
     state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
     joined_late: bool = False  # the stream was already running, so nothing waits for it
@@ -125,6 +126,7 @@ class ReaderState:
         self.last_iteration = -1
         self.position = -1
         self.held = None
+        self.empty_since = None
         if self.opened:
             self.connection = Connection.CLOSED
         self.state = None
@@ -239,6 +241,19 @@ def any_requesting(readers: Iterable[ReaderState], *, begun: bool) -> bool:
     reconnecting = cut_off and any(reader.is_calling("open") for reader in readers)
     shares = any(lease.share for lease in pending_leases(readers))
     return reconnecting or shares or any_processing(readers)
+
+
+def disagreement_s(readers: Collection[ReaderState]) -> float:
+    """Return for how long one reader has held an iteration that another polls for in vain."""
+    holding = [reader for reader in readers if reader.held is not None]
+    began = [
+        max(holder.held_at, other.empty_since)
+        for holder in holding
+        for other in readers
+        if other.empty and other.empty_since is not None and other.is_steady()
+        if other.position < holder.position
+    ]
+    return time.monotonic() - min(began) if began else 0.0
 
 
 def any_processing(readers: Iterable[ReaderState], *more: str) -> bool:

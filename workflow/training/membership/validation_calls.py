@@ -63,10 +63,9 @@ class ValidationCalls:
             deliver(result)
 
         slow_s = self._learners.time_allowed_s(member, kind)
-        if member.validation in self._dispatcher:  # this one waits behind it
-            slow_s += member.validation_limit_s
+        earlier_s = member.validation_limit_s if member.validation in self._dispatcher else 0.0
         member.validation = call
-        member.validation_limit_s = slow_s
+        member.validation_limit_s = earlier_s + slow_s
         return self._dispatcher.expect(
             call,
             on_result,
