@@ -85,7 +85,7 @@ class LiveStreams:
                 contact=contact,
                 parameters=self._source.stream.parameters,
                 apart=True,
-                await_admission=False,
+                admission="polled",
             )
             assert isinstance(reader, ProxyReader)
             with closing(reader):

@@ -129,6 +129,7 @@ def record(
                 name=source.name,
                 deadline_s=wait_s,
                 apart=engine == "sst",
+                admission="unlimited",
                 idle_s=idle_s,
             )
         recorder = Recorder(reader, out, live=engine == "sst", records=records)

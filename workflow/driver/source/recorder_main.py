@@ -76,6 +76,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
             parameters=parameters,
             deadline_s=stream.open_timeout_s,
             apart=True,
+            admission="unlimited",
             layout=None if secondary else source.layout,
         )
     journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)

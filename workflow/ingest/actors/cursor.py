@@ -67,7 +67,7 @@ def open_stream(
         layout=layout,
         validate_every=validate_every,
         apart=engine == "sst" and (foreign or contact.late),
-        await_admission=False,
+        admission="polled",
     )
 
 

@@ -277,6 +277,7 @@ def _open_reader(
         lost_s=max(wait_s, LOST_S),
         idle_s=math.inf if running and not is_live(path) else None,
         apart=True,
+        admission="unlimited",
     )
 
 

@@ -700,9 +700,9 @@ class IngestCoordinator:
             if self.opened() and refused_s > self._open_deadline_s:
                 self._replace_or_raise(reader, error)
             return
-        overdue = time.monotonic() - call.made_at > self._open_deadline_s
+        overdue = not self._foreign and time.monotonic() - call.made_at > self._open_deadline_s
         hung = isinstance(error, StreamTimeout) or (overdue and isinstance(error, NodeLost))
-        if hung and self._live and not (self._foreign or self.iterations):
+        if hung and self._live and not self.iterations:
             raise StreamTimeout(  # a replacement would hang too
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
                 f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "

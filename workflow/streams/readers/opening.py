@@ -18,7 +18,7 @@ from workflow.utils.commands import billow_command
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
-    from workflow.streams.readers.proxy import ProxyReader
+    from workflow.streams.readers.proxy import AdmissionWait, ProxyReader
     from workflow.streams.readers.step_reader import StepReader
 
 READERS = {name: one.adios or name for name, one in FORMATS.items()}
@@ -39,7 +39,7 @@ def open_reader(
     idle_s: float | None = None,
     layout: SourceLayout | None = None,
     validate_every: int = 2,
-    await_admission: bool = True,
+    admission: AdmissionWait = "timed",
 ) -> StepReader | ProxyReader:
     """Open a stream or recording for reading.
 
@@ -56,18 +56,19 @@ def open_reader(
         parameters: ADIOS2 engine parameters.
         silence_s: Seconds without an iteration until the state becomes STALLED.
         deadline_s: Seconds to wait for the stream to appear. With sst, `apart` and a `contact`,
-            it may be None.
+            None waits indefinitely.
         lost_s: Seconds without a write until a followed file becomes PRODUCER_LOST. Applies only if
             the writer's state is unknown, e.g. because it is another program.
         follow: Wait for more data in an unclosed BP file or archive. If False, the state becomes
             PRODUCER_LOST after the last complete step.
         apart: Read sst in a helper process, so that killing the caller cannot crash the writer,
-            even while the reader waits to be admitted. That wait then has no limit.
+            even while the reader waits to be admitted.
         idle_s: Wait for further files of a series until it is unchanged for this many seconds,
             which also replaces `lost_s`. If None, the series ends at its last existing file.
         layout: The meaning of the arrays, if the data is not openPMD.
         validate_every: One in this many of the layout's trajectories is held out.
-        await_admission: If False, a reader that is `apart` returns at once; see its `is_admitted`.
+        admission: How a reader that is `apart` waits for a writer that it has reached: "timed" by
+            `deadline_s`, "unlimited", or "polled" with its `is_admitted` after this has returned.
 
     Raises:
         ConfigError: The source is ambiguous, or the engine or the writer's data transport is
@@ -93,7 +94,7 @@ def open_reader(
             deadline_s=deadline_s,
             layout=layout,
             validate_every=validate_every,
-            await_admission=await_admission,
+            admission=admission,
         )
     assert deadline_s is not None, "deadline_s=None requires engine sst and apart=True"
     if layout is not None and _is_array_file(Path(path), kind):

@@ -13,10 +13,10 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, TypeVarTuple
 
 from workflow.arrays.ranges import Draw
-from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError
+from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
 from workflow.process.helper import HelperLost, HelperProcess
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
@@ -47,6 +47,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
+AdmissionWait = Literal["timed", "unlimited", "polled"]
 
 CHECK_S = 0.2  # interval between writer liveness checks while waiting for data
 HUNG_S = 2.0  # time to wait for data after the writer has exited
@@ -62,8 +63,8 @@ class ProxyReader:
         receiver_pid: The id of the helper process.
 
     Raises:
-        StreamTimeout: No writer appeared within `deadline_s`. A reader that has reached one waits
-            for admission without limit.
+        StreamTimeout: No writer appeared within `deadline_s`, or a timed admission took longer.
+            The helper process then keeps waiting, and disconnects cleanly once it is admitted.
     """
 
     written_s = math.nan  # only archives know when an iteration was recorded
@@ -79,7 +80,7 @@ class ProxyReader:
         deadline_s: float | None,
         layout: SourceLayout | None = None,
         validate_every: int = 2,
-        await_admission: bool = True,
+        admission: AdmissionWait = "timed",
     ) -> None:
         self.name = name
         self._silence_s = silence_s
@@ -106,9 +107,12 @@ class ProxyReader:
             raise NodeLost(f"{name}: the stream's reader process has exited") from e
         self.receiver_pid = self._helper.pid
         self._joining: ReaderSetup | None = setup
-        self._explain_at = time.monotonic() + (deadline_s or math.inf) + GRACE_S
+        self._admission = admission
+        self._overdue_at = (
+            math.inf if deadline_s is None else time.monotonic() + deadline_s + GRACE_S
+        )
         self._helper.submit(ReaderService.open, setup)
-        while await_admission and not self.is_admitted(CHECK_S):
+        while admission != "polled" and not self.is_admitted(CHECK_S):
             pass
 
     def is_admitted(self, within_s: float) -> bool:
@@ -118,7 +122,7 @@ class ProxyReader:
             return True
         try:
             if not self._helper.wait(within_s):
-                self._explain_long_wait(setup)
+                self._check_long_wait(setup)
                 return False
             self._joining = None
             self._writer = writer_note_path(setup.path, setup.contact)
@@ -130,11 +134,15 @@ class ProxyReader:
         self._request_next()
         return True
 
-    def _explain_long_wait(self, setup: ReaderSetup) -> None:
-        if time.monotonic() > self._explain_at:
-            self._explain_at = math.inf
-            why = explain_hang(setup.deadline_s, adios_version())
-            log.warning("Still waiting for stream '%s' (%s): %s", self.name, setup.path, why)
+    def _check_long_wait(self, setup: ReaderSetup) -> None:
+        if time.monotonic() < self._overdue_at:
+            return
+        self._overdue_at = math.inf
+        why = explain_hang(setup.deadline_s, adios_version())
+        text = f"stream '{self.name}' ({setup.path}): {why}"
+        if self._admission == "timed":
+            raise StreamTimeout(text)
+        log.warning("Still waiting for %s", text)
 
     def poll(self) -> ProxyArrival | None:
         """Return the next iteration, or None.

@@ -73,9 +73,10 @@ class SimulationWriter(AdiosWriter):
 
     def _await_reader(self) -> None:
         self._admit_waiting_readers()
-        if self._waits_for_reader and not self._readers.inside():
-            self._await_return()
         is_alone = not self._readers.inside()
+        if is_alone and self._waits_for_reader:
+            self._await_return()
+            is_alone = not self._readers.inside()
         if is_alone and not self._is_alone:
             notice = self._run.read()
             why = "no reader is connected" if notice is None else notice.why
