@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from workflow.state.simulation_outlook import describe_outlook
+from workflow.driver.source.simulation_outlook import describe_outlook
 from workflow.streams.sst.run_status import RunNotice, RunStatusFile
 
 FOLDER = Path(__file__).with_name("run-notice-1")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from workflow.cli import jobs
 from workflow.config.loader import Config, read_config
+from workflow.driver.source.simulation_outlook import WORDING, Outlook
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs import slurm
 from workflow.jobs.command_checks import check_commands
@@ -25,7 +26,6 @@ from workflow.jobs.settings import SlurmSettings, flag, flag_action, load_settin
 from workflow.jobs.submitted_code import record_code
 from workflow.state.journal import run_file
 from workflow.state.run_lock import run_lock
-from workflow.state.simulation_outlook import WORDING, Outlook
 from workflow.utils.commands import billow_command
 from workflow.utils.files import dated_path
 

@@ -49,11 +49,11 @@ from workflow.runtime.executor import (
     OpenCall,
     gather_results,
 )
+from workflow.runtime.waits import STALLED_S
 from workflow.scoring.cell_weights import CellWeights
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import LIMITS, Heartbeat
-from workflow.state.waits import STALLED_S
 from workflow.streams.sst.contact import Contact
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
@@ -503,7 +503,9 @@ class BaseRun(ABC):
         return "; ".join(filter(None, [call.describe(), for_data]))
 
     def _describe_inline_call(self, waited_s: float) -> str:
-        running = self.executor.running() if isinstance(self.executor, InlineExecutor) else None
+        if waited_s < STALLED_S or not isinstance(self.executor, InlineExecutor):
+            return ""
+        running = self.executor.running()
         return "" if running is None else OpenCall(*running, waited_s).describe()
 
     def _wait(self) -> None:

@@ -27,13 +27,13 @@ from typing import IO
 
 from workflow.config.ensemble import EnsembleConfig
 from workflow.config.loader import Config
+from workflow.driver.source.job_context import SIMULATION_LOG
 from workflow.errors import ClusterLost
 from workflow.jobs import gpu_shares, slots
 from workflow.jobs.settings import SlurmSettings
 from workflow.jobs.slurm_commands import allocated_nodes, cpus_per_node
 from workflow.process.host import on_host
 from workflow.runtime.memory import replay_budget_mb
-from workflow.state.job_context import SIMULATION_LOG
 from workflow.utils import gpus
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON, is_alive, new_ray_credentials

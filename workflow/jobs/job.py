@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from workflow.config.loader import Config, dump_config
+from workflow.driver.source.job_context import SIMULATION_EXIT_CODE
 from workflow.errors import ConfigError
-from workflow.state.job_context import SIMULATION_EXIT_CODE
 
 VERSION = 1
 MANIFEST, CONFIG = "job/manifest.json", "job/config.yaml"

@@ -24,6 +24,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from workflow.config.loader import read_config
+from workflow.driver.source.job_context import JobContext
 from workflow.driver.source.live_streams import LiveStreams
 from workflow.errors import (
     BillowError,
@@ -43,7 +44,6 @@ from workflow.jobs.simulation import Simulation
 from workflow.jobs.submitted_code import changed_code
 from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
-from workflow.state.job_context import JobContext
 from workflow.state.liveness import ending_kind, read_summary
 from workflow.utils.backoff import Backoff
 from workflow.utils.descendants import owning_descendants

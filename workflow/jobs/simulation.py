@@ -7,8 +7,8 @@ import os
 import time
 from pathlib import Path
 
+from workflow.driver.source.job_context import SIMULATION_EXIT_CODE, SIMULATION_LOG
 from workflow.jobs.allocation import Allocation, end_step
-from workflow.state.job_context import SIMULATION_EXIT_CODE, SIMULATION_LOG
 
 log = logging.getLogger(__name__)
 

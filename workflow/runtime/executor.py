@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from workflow.arrays.stored import LocalSource, Source
 from workflow.errors import BillowError, DeviceFailed, IterationSkipped, NodeLost, PayloadLost
 from workflow.process.recipes import invoke
-from workflow.state.waits import with_start
+from workflow.runtime.waits import with_start
 from workflow.utils.backoff import Backoff
 from workflow.utils.device_errors import is_device_error
 

@@ -20,7 +20,6 @@ from typing import Any, Literal
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.state.journal_reader import lines_reversed
-from workflow.state.waits import STALLED_S
 from workflow.utils.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
@@ -295,5 +294,5 @@ class Heartbeat:
             waited_s = time.monotonic() - self._last
             if self.by_itself:
                 self._journal.heartbeat()
-            elif waited_s > STALLED_S and (why := self.blocked_by(waited_s)):
+            elif why := self.blocked_by(waited_s):
                 self._journal.write(HEARTBEAT, **process_identity(), why=why)

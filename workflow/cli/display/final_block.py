@@ -14,6 +14,7 @@ from rich.text import Text
 
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.display.next_commands import next_commands, unreached_limit
+from workflow.driver.source.simulation_outlook import describe_outlook
 from workflow.errors import CheckpointError, DataError
 from workflow.monitor.run_stats import one_line, sanitise, weak_phases
 from workflow.monitor.run_warnings import read_warnings
@@ -31,7 +32,6 @@ from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadat
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.state.liveness import ending_kind, ending_word
-from workflow.state.simulation_outlook import describe_outlook
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.utils.commands import billow_command, short_path, spelled

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from workflow.config.loader import Config
+from workflow.driver.source.job_context import JobContext
 from workflow.driver.source.live_streams import LiveStreams
-from workflow.state.job_context import JobContext
-from workflow.state.simulation_outlook import Outlook
+from workflow.driver.source.simulation_outlook import Outlook
 from workflow.streams.sst.run_status import RunNotice
 
 STARTING = RunNotice(returns=True, why="a run is starting")

@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 
 from workflow.config.loader import Config
+from workflow.driver.source.job_context import SIMULATION_LOG, JobContext
 from workflow.driver.source.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
-from workflow.state.job_context import SIMULATION_LOG, JobContext
+from workflow.runtime.waits import STALLED_S, with_start
 from workflow.state.journal import Journal
 from workflow.state.journal_reader import events_reversed
-from workflow.state.waits import STALLED_S, with_start
 from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
 from workflow.streams.sst.contact import Contact

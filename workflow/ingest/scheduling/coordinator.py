@@ -59,7 +59,7 @@ from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
-from workflow.state.waits import STALLED_S, with_start
+from workflow.runtime.waits import STALLED_S, with_start
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus

@@ -33,7 +33,7 @@ from workflow.ingest.scheduling.member_stream import MemberStream, RemoteFeed
 from workflow.ingest.scheduling.readers import ReaderState
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture
-from workflow.state.waits import with_start
+from workflow.runtime.waits import with_start
 from workflow.types import StreamState
 
 WAIT_S = 0.05  # for which an actor polls its feeds in one call

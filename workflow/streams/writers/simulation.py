@@ -46,7 +46,7 @@ class SimulationWriter(AdiosWriter):
         if has_run_left:
             parameters = {**parameters, RENDEZVOUS: "0"}
         elif expects_run:
-            self._say("waiting for a run to connect.")
+            self._log("waiting for a run to connect.")
         super().__init__(
             "SST",
             path,
@@ -80,11 +80,11 @@ class SimulationWriter(AdiosWriter):
         if is_alone and not self._is_alone:
             notice = self._run.read()
             why = "no reader is connected" if notice is None else notice.why
-            self._say(f"going on and discarding outputs, as {why}.")
+            self._log(f"going on and discarding outputs, as {why}.")
         self._is_alone = is_alone
 
     def _await_new_run(self) -> None:
-        self._say(f"its last run is over. Waiting {NEW_RUN_S:g} s for a new one.")
+        self._log(f"its last run is over. Waiting {NEW_RUN_S:g} s for a new one.")
         until = time.monotonic() + NEW_RUN_S
         self._readers.await_reader(
             self.admit_readers, waits=lambda: time.monotonic() < until and not self._run_returns()
@@ -97,14 +97,14 @@ class SimulationWriter(AdiosWriter):
         notice = self._run.read()
         if notice is None or not notice.returns:
             return
-        self._say(f"waiting, as {notice.why}. To go on without it, delete {self._run.file}")
+        self._log(f"waiting, as {notice.why}. To go on without it, delete {self._run.file}")
         self._is_alone = False
         self._gate.open()
         waited_s = self._readers.await_reader(self.admit_readers, waits=self._run_returns)
         self._stats["no_reader_s"] += waited_s
         self._admit_waiting_readers()
         if self._readers.inside():
-            self._say(f"a run has connected after {waited_s:.0f} s.")
+            self._log(f"a run has connected after {waited_s:.0f} s.")
 
     def _run_returns(self) -> bool:
         notice = self._run.read()
@@ -127,5 +127,5 @@ class SimulationWriter(AdiosWriter):
                 admitted_at = time.monotonic()
         self._has_slow_reader = False
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         log.warning("Billow stream %s: %s", self._name, text, extra=UNLISTED)
