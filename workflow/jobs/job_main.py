@@ -82,11 +82,13 @@ class Supervisor:
         with owning_descendants():
             try:
                 code = self._train()
-                if code is not None:
-                    code = self._finish_simulation(code)
-            finally:
-                if self._simulation is not None:
-                    self._simulation.stop("the job ends")
+            except (BillowError, OSError) as e:  # such as a failed command of Slurm in a restart
+                log.error("%s", e)
+                code = FAILED
+            if code is not None:
+                code = self._finish_simulation(code)
+            if self._simulation is not None:
+                self._simulation.stop("the job ends")
         try:
             return self._requeue() if code is None else code
         except BillowError:

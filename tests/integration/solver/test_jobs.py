@@ -52,6 +52,11 @@ def job(tmp_path, monkeypatch):
     return submit_and_start
 
 
+def kill_driver(run):
+    start = next(event for event in read_journal(run) if event["event"] == "run/start")
+    os.kill(start["pid"], signal.SIGKILL)
+
+
 def start_script(folder):
     inside = python_environment() | {"SLURM_JOB_ID": "7", "SLURMD_NODENAME": "localhost"}
     return start_in(folder, "log", command=["bash", "run/job/job.sbatch"], env=inside)
@@ -101,8 +106,7 @@ def test_a_solver_may_start_slowly_and_outlives_the_driver(job, tmp_path):
         wait_until(lambda: "the simulation has not opened state.sst" in process.output(), process)
         (tmp_path / "hold-open").unlink()
         wait_for_event("checkpoint/written", tmp_path / "run", process)
-        start = next(e for e in read_journal(tmp_path / "run") if e["event"] == "run/start")
-        os.kill(start["pid"], signal.SIGKILL)
+        kill_driver(tmp_path / "run")
         wait_until(lambda: "Starting again" in process.output(), process)
         (tmp_path / "hold-20").unlink()
         assert process.wait(180) == 0, process.output()
@@ -115,3 +119,16 @@ def test_a_solver_that_dies_fails_the_job_without_a_timeout(job):
         assert process.wait(120) == 3
     assert "exited with code 1 before the run could open" in process.output()
     assert "no mesh" in process.output()
+
+
+def test_a_restart_that_slurm_refuses_does_not_end_the_solver(job, tmp_path):
+    (tmp_path / "hold-20").touch()
+    with job() as process:
+        wait_for_event("stream/iteration", tmp_path / "run", process)
+        for name in ("scontrol", "squeue"):
+            (tmp_path / "bin" / name).write_text("#!/bin/bash\nexit 1\n")
+        kill_driver(tmp_path / "run")
+        wait_until(lambda: WAITS in process.output(), process)
+        (tmp_path / "hold-20").unlink()
+        assert process.wait(120) == 3, process.output()
+    assert (tmp_path / "result").exists()
