@@ -19,6 +19,8 @@ from learners.components.field_memory import (
     set_channel_count,
     with_memory,
 )
+from learners.components.input_noise import relative_amplitude
+from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
@@ -79,6 +81,10 @@ class Supervised:
             last of them only (Brandstetter, Worrall and Welling 2022).
         noise: Standard deviation of the noise that is added to the normalised input frames in
             training.
+        relative_noise: Add noise to a quarter of the samples, of this many times the model's own
+            error on each, but at most the sample's change in one step.
+        conserved: The channels of the target, counted from 0, whose sum over the valid cells a
+            prediction keeps.
         predict_change: The network's output is the change since the latest input frame, in units
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
@@ -103,6 +109,8 @@ class Supervised:
     keep_statistics: bool | None = None
     pushforward: bool = False
     noise: float = 0.0
+    relative_noise: float = 0.0
+    conserved: tuple[int, ...] = ()
     predict_change: bool = False
     segment: int | None = None
     memory: int | None = None
@@ -110,8 +118,11 @@ class Supervised:
     network_seed: int | None = None
 
     def __post_init__(self) -> None:
-        if not 0 <= self.noise < float("inf"):
-            raise ConfigError(f"noise must be 0 or more, got {self.noise}.")
+        for name, level in (("noise", self.noise), ("relative_noise", self.relative_noise)):
+            if not 0 <= level < float("inf"):
+                raise ConfigError(f"{name} must be 0 or more, got {level}.")
+        if min(self.conserved, default=0) < 0:
+            raise ConfigError(f"conserved counts channels from 0, got {[*self.conserved]}.")
         for name, count in (("segment", self.segment), ("memory", self.memory)):
             if count is not None and count < 1:
                 raise ConfigError(f"{name} must be at least 1, got {count}.")
@@ -217,13 +228,17 @@ class Supervised:
         Returns:
             {target: the normalised prediction (samples, ...)}.
         """
-        if not self.predict_change:
+        if not (self.predict_change or self.conserved):
             return {self.target: self._forward(network, arrays)}
         inputs = arrays[INPUT]
-        change = self._forward(network, {**arrays, INPUT: inputs.clone()})  # it may work in place
-        latest = latest_frame(inputs, self.input_frames, channels=change.shape[1])
-        self._check_shape(change, latest)
-        return {self.target: latest + change_scale(network, change) * change}
+        output = self._forward(network, {**arrays, INPUT: inputs.clone()})  # it may work in place
+        latest = latest_frame(inputs, self.input_frames, channels=output.shape[1])
+        self._check_shape(output, latest)
+        change = change_scale(network, output) * output if self.predict_change else output - latest
+        valid = arrays.get(INPUT + VALID)
+        if valid is not None:
+            valid = latest_frame(valid, self.input_frames, channels=output.shape[1])
+        return {self.target: latest + keeping_integrals(change, self.conserved, valid)}
 
     def _forward(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         if self.memory:
@@ -273,6 +288,10 @@ class Supervised:
         trained = range(rollout.steps)
         if generator is not None and self.noise:
             rollout.add_noise(lambda frames: self.noise * _normal_like(frames, generator))
+        if generator is not None and self.predict_change and not self.keep_statistics:
+            update_change_scale(network, *rollout.first_change())
+        if generator is not None and self.relative_noise:
+            self._add_relative_noise(network, rollout, generator)
         if generator is not None and self.pushforward:
             only = int(torch.randint(rollout.steps, (), generator=generator))
             trained = range(only, only + 1)
@@ -288,18 +307,30 @@ class Supervised:
         means = mean_over_steps(finished)
         return means | {"total": gradients.attach(means["total"])}
 
+    def _add_relative_noise(
+        self, network: nn.Module, rollout: TrainingRollout, generator: torch.Generator
+    ) -> None:
+        first = rollout.arrays(0)
+        output = infer(partial(self.predict, network, first))[TARGET].detach()
+        self._check_shape(output, first[TARGET])
+        change, valid = rollout.first_change()
+        error = output - first[TARGET]
+        draws = _normal_like(change.flatten(1)[:, 0], generator)
+        amplitude = relative_amplitude(self.relative_noise, error, change, valid, draws)
+        frames = [amplitude * _normal_like(change, generator) for _ in range(self.input_frames)]
+        # The model could not remove noise from an integral that it keeps.
+        frames = [keeping_integrals(noise, self.conserved, valid) for noise in frames]
+        rollout.add_noise(lambda _: torch.cat(frames, dim=1))
+
     def _step_terms(
         self, network: nn.Module, rollout: TrainingRollout, trained: range, *, training: bool
     ) -> Iterator[Mapping[str, Tensor]]:
         """Yield the terms of each trained step, once the rollout has advanced beyond it."""
-        learns_change = training and self.predict_change
         for step in range(trained.stop):
             now = rollout.arrays(step)
             target = now[TARGET]
             valid = now.get(TARGET + VALID)
             latest = rollout.latest_frame().detach()
-            if learns_change and step == 0 and not self.keep_statistics:
-                update_change_scale(network, target - latest, valid)
             if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()
             else:

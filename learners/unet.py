@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
+from typing import Literal
 
 import torch
 from torch import Tensor, nn
@@ -25,13 +27,18 @@ class UNet(nn.Module):
         dimensions: Axes of the grid.
         width: Features at full resolution; they double with each level.
         levels: Number of times that the resolution is halved.
-        periodic: Wrap around at the edges, instead of repeating the outermost cells.
+        periodic: Wrap around at the edges, instead of repeating the outermost cells. A list
+            has one entry per axis, in array order.
         bias: Without biases the output is proportional to the amplitude of the input, which suits
             fields that grow by orders of magnitude.
 
     Attributes:
         adds_input: If False, the output is only the correction.
     """
+
+    # An object that an earlier release saved lacks these.
+    periodic: bool | Sequence[bool] = False
+    _mixed_edges: Sequence[bool] = ()
 
     def __init__(
         self,
@@ -42,7 +49,7 @@ class UNet(nn.Module):
         dimensions: int = 2,
         width: int = 16,
         levels: int = 2,
-        periodic: bool = False,
+        periodic: bool | Sequence[bool] = False,
         bias: bool = True,
     ) -> None:
         super().__init__()
@@ -54,14 +61,24 @@ class UNet(nn.Module):
                 "UNet needs an input channel, channels and width of at least 1, and no negative "
                 "history, extra_channels or levels."
             )
+        wraps = [*periodic] if isinstance(periodic, Sequence) else [periodic] * dimensions
+        if len(wraps) != dimensions or not all(flag in (True, False) for flag in wraps):
+            raise ConfigError(
+                f"UNet.periodic must be true, false or a list of {dimensions} such values, one per "
+                f"axis, got {periodic!r}."
+            )
+        self.periodic = wraps
+        # A convolution pads all of its axes in one way.
+        self._mixed_edges = wraps if any(wraps) and not all(wraps) else []
         self._inputs, self._dimensions = inputs, dimensions
         self._latest = slice((history - 1) * channels, history * channels)
         self.adds_input = history > 0
+        mode: Literal["circular", "replicate"] = "circular" if all(wraps) else "replicate"
         conv = partial(
             CONVOLUTIONS[dimensions],
             kernel_size=3,
-            padding=1,
-            padding_mode="circular" if periodic else "replicate",
+            padding=0 if self._mixed_edges else 1,
+            padding_mode="zeros" if self._mixed_edges else mode,
             bias=bias,
         )
         widths = [width * 2**level for level in range(levels)]
@@ -81,12 +98,20 @@ class UNet(nn.Module):
                 f"sample has shape {tuple(fields.shape[1:])}. Set channels, history, "
                 "extra_channels and dimensions to match."
             )
-        x, skips = self.activation(self.first(fields)), []
+        x, skips = self.activation(self.first(self._padded(fields))), []
         for down in self.down:
             skips.append(x)
-            x = self.activation(down(x))
+            x = self.activation(down(self._padded(x)))
         for up, skip in zip(self.up, reversed(skips), strict=True):
             x = nn.functional.interpolate(x, size=skip.shape[2:])
-            x = self.activation(up(torch.cat([x, skip], dim=1)))
-        correction: Tensor = self.last(torch.cat([x, fields], dim=1))
+            x = self.activation(up(self._padded(torch.cat([x, skip], dim=1))))
+        correction: Tensor = self.last(self._padded(torch.cat([x, fields], dim=1)))
         return fields[:, self._latest] + correction if self.adds_input else correction
+
+    def _padded(self, x: Tensor) -> Tensor:
+        """Add a cell at each edge, if the convolutions do not."""
+        for axis, wraps in enumerate(self._mixed_edges, 2):
+            leading = (slice(None),) * axis
+            first, last = x[(*leading, slice(1))], x[(*leading, slice(-1, None))]
+            x = torch.cat([last, x, first] if wraps else [first, x, last], dim=axis)
+        return x

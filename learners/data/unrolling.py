@@ -44,6 +44,18 @@ class TrainingRollout:
             self._valid_frames = arrays[INPUT + VALID][:, :end]
             self._valid_start = latest_frame(self._valid_frames, history, self._channels)
 
+    def first_change(self) -> tuple[Tensor, Tensor | None]:
+        """Return the true change in the first step, and the cells in which it is valid."""
+        return self._by_step[TARGET][:, 0] - self.latest_frame(), self._valid_target(0)
+
+    def _valid_target(self, step: int) -> Tensor | None:
+        by_step = self._by_step.get(TARGET + VALID)
+        if by_step is None:
+            return self._valid_start
+        if self._valid_start is None:
+            return by_step[:, step]
+        return self._valid_start & by_step[:, step]
+
     def add_noise(self, noise_like: Callable[[Tensor], Tensor]) -> None:
         """Perturb the valid cells of the initial frames."""
         noise = noise_like(self._frames)
@@ -58,8 +70,11 @@ class TrainingRollout:
         """
         arrays = {name: array[:, step] for name, array in self._by_step.items()}
         arrays[INPUT] = torch.cat([self._frames, self._given[step]], dim=1)
-        if self._valid_start is not None:
-            arrays[TARGET + VALID] = self._valid_start & arrays.get(TARGET + VALID, True)
+        valid = self._valid_target(step)
+        if valid is not None:
+            arrays[TARGET + VALID] = valid
+        if self._valid_frames is not None:
+            arrays[INPUT + VALID] = self._valid_frames
         if STEP in self._constant:
             arrays[UNROLLED_STEP] = torch.full_like(self._constant[STEP], step)
         return arrays | self._constant

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from workflow.abilities.transform_abilities import supports as supports
-from workflow.plugins import parameters_of
+from workflow.plugins import Call, parameters_of
 from workflow.protocols import Transform
 from workflow.types import Array, Frame
 
@@ -62,6 +62,9 @@ def wants_context(model: object) -> bool:
 def takes_context(model: object) -> bool:
     """Return whether a model's `losses` has a parameter `context`."""
     return "context" in (parameters_of(getattr(model, "losses", None)) or ())
+
+
+UNET = "learners.unet:UNet"
 
 
 class ModelAttributes:
@@ -130,6 +133,31 @@ class ModelAttributes:
         """The path of its pretrained weights."""
         path = getattr(self._model, "init_from", None)
         return str(path) if path else None
+
+    @property
+    def network(self) -> str:
+        """The path of the class or function that gives its network, or ""."""
+        call = getattr(self._model, "network", None)
+        if not isinstance(call, Call):
+            return ""
+        maker = call.target if hasattr(call.target, "__qualname__") else type(call.target)
+        return f"{maker.__module__}:{maker.__qualname__}"
+
+    @property
+    def periodic(self) -> bool | Sequence[bool] | None:
+        """The setting of its U-Net, or None if it has another network."""
+        call = getattr(self._model, "network", None)
+        if call is None or self.network != UNET:
+            return None
+        periodic: bool | Sequence[bool] = call.arguments.get("periodic", call.target.periodic)
+        return periodic
+
+    @property
+    def conserved(self) -> tuple[int, ...] | None:
+        """The channels whose integrals it keeps, or None if it has no such setting."""
+        channels = getattr(self._model, "conserved", None)
+        is_setting = isinstance(channels, list | tuple) and all(type(i) is int for i in channels)
+        return tuple(channels or ()) if is_setting else None
 
     @property
     def init_strict(self) -> bool:

@@ -10,6 +10,7 @@ from transforms.augmentation import Augmenter
 from transforms.fields import autoregressive_stage
 from workflow import plugins
 from workflow.abilities import ragged
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import (
     HasDefaults,
     Sampler,
@@ -109,7 +110,15 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
     if "input_frames" not in fields:
         return model
     window = autoregressive_stage(chain)
-    options = ("noise", "predict_change", "pushforward", "segment", "memory")
+    options = (
+        "noise",
+        "relative_noise",
+        "conserved",
+        "predict_change",
+        "pushforward",
+        "segment",
+        "memory",
+    )
     used = [name for name in options if fields.get(name)]
     if used and window is None:
         raise ConfigError(
@@ -147,6 +156,8 @@ def check_rollouts(
             f"transforms.normaliser: {what} need one scale for input and target. Remove the key, "
             f"or use ChannelNormaliser with history: {windows.history}."
         )
+    if ModelAttributes(model).conserved and chains.has_mesh(chain):
+        raise ConfigError("learners.model.conserved needs a grid, whose cells have one size.")
     if config.learners.stages is not None:
         raise ConfigError(f"learners.stages cannot be combined with {what}.")
 

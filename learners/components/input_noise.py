@@ -1,0 +1,32 @@
+"""Noise on the input frames of a next-step model, from which it learns to damp its own errors."""
+
+from __future__ import annotations
+
+from statistics import NormalDist
+
+import torch
+from torch import Tensor
+
+from learners.components.integrals import spatial_mean
+
+NOISY_SHARE = 0.25  # of the samples; the others keep the model accurate on clean input
+
+
+def relative_amplitude(
+    level: float, error: Tensor, change: Tensor, valid: Tensor | None, draws: Tensor
+) -> Tensor:
+    """Return the standard deviation of the noise for each sample and channel.
+
+    It is min(level x RMS error, RMS change) for a random share of the samples, and otherwise 0.
+
+    Args:
+        level: `Supervised.relative_noise`.
+        error: That of the model's prediction from the clean input, (batch, channels, *grid).
+        change: The true change in that step.
+        valid: The cells that count; None means all.
+        draws: One of N(0, 1) per sample, which choose the noisy ones.
+    """
+    of_error, of_change = (spatial_mean(x.square(), valid).sqrt() for x in (error, change))
+    amplitude = torch.minimum(level * of_error, of_change)
+    is_noisy = draws.reshape_as(amplitude[:, :1]) > NormalDist().inv_cdf(1 - NOISY_SHARE)
+    return amplitude * is_noisy
