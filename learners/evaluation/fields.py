@@ -5,19 +5,18 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from learners.networks import load_network
 from learners.surrogate import Surrogate
 from workflow.abilities.context_arrays import context_of
-from workflow.abilities.ragged import are_alike
 from workflow.contract import DataContract
 from workflow.errors import DataError
+from workflow.scoring.drift_and_power import DriftAndPower, table_lines
 from workflow.scoring.field_scores import (
     ENSEMBLE_COLUMNS,
     EQUAL_CELLS,
@@ -29,10 +28,11 @@ from workflow.scoring.field_scores import (
 )
 from workflow.scoring.field_scores import vrmse as vrmse
 from workflow.scoring.member_scores import Origin, by_member, varied_parameters
+from workflow.scoring.rollout_verdict import HorizonErrors, RangeWatch, RolloutVerdict
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
-from workflow.windows.rollout import Rollout, masked_like
-from workflow.windows.steps import INPUT
+from workflow.windows.rollout import masked_like
+from workflow.windows.trajectories import SampleRollout
 
 Arrays = Mapping[str, Array]
 SHOWN_STEPS = 8
@@ -105,14 +105,15 @@ class MeanLosses:
         return "\n".join([f"mean loss of {count} samples", *rows])
 
 
-@dataclass
-class _Trajectory:
-    """The rollouts of one sample, one per draw, and where they stand."""
+class _Example(NamedTuple):
+    """The prediction that a plot shows: the worst of those with the most steps."""
 
-    rollout: Rollout
-    given: Arrays  # the inputs of the last step, without the frames
-    prediction: Array  # of that step, (draws, channels, *grid)
-    position: int
+    steps: int
+    error: float
+    channel: int  # that with the largest error
+    truth: Array
+    prediction: Array
+    origin: Origin | None
 
 
 class FieldEvaluation:
@@ -126,6 +127,8 @@ class FieldEvaluation:
         interpolate: Whether inputs that are uniform in space change linearly between samples.
         draws: Predictions per sample. With several, "model" is the mean error of a single one.
         nearest: Gives the baseline of a model without a history.
+        periodic: See `DriftAndPower`.
+        extremes: The lowest and highest value of each channel in training, if they are known.
     """
 
     def __init__(
@@ -138,7 +141,11 @@ class FieldEvaluation:
         interpolate: bool = True,
         draws: int = 1,
         nearest: Callable[[Arrays], Array] | None = None,
+        periodic: bool | Sequence[bool] | None = False,
+        extremes: Array | None = None,
     ) -> None:
+        self._drift_and_power = DriftAndPower(periodic)
+        self._watch = RangeWatch(extremes)
         self._draws = draws
         self._nearest = nearest
         self._columns: list[str] = []
@@ -147,10 +154,10 @@ class FieldEvaluation:
         self._history = history
         self._horizon = horizon
         self._interpolate = interpolate
-        self._trajectories: dict[Hashable, _Trajectory] = {}
+        self._trajectories: dict[Hashable, SampleRollout] = {}
         self._errors: dict[int, list[Array]] = {}  # steps -> (columns, channels)
-        self._example: tuple[Array, Array] | None = None
-        self._origin: Origin | None = None  # of that example
+        self._example: _Example | None = None
+        self._origin: Origin | None = None  # of the latest sample
         self._by_origin: list[tuple[Origin, Arrays]] = []
 
     @np.errstate(all="ignore")  # a rollout may diverge
@@ -175,51 +182,34 @@ class FieldEvaluation:
             raise DataError(
                 f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
             )
-        self._example = truth, prediction[0]
         self._origin = origin
         if not self._history:
             self._score(
                 1, truth, cells, prediction, self._nearest(inputs) if self._nearest else None
             )
             return
-        end = self._history * len(truth)  # of the frames in the input
-        given = {**inputs, INPUT: inputs[INPUT][end:]}
-        fresh = Rollout(inputs[INPUT][None, :end].repeat(self._draws, axis=0), self._history)
+        fresh = SampleRollout(inputs, prediction, position, self._history)
+        self._watch.add_data(truth)
+        self._watch.add_data(fresh.rollout.start[0])
         if scored:
-            self._score(1, truth, cells, prediction, fresh.start[0])
+            self._score(1, truth, cells, prediction, fresh.rollout.start[0])
         running = self._trajectories.get(trajectory)
-        if running is None or not self._can_reach(running, given, position):
-            fresh.advance(prediction)
-            self._trajectories[trajectory] = _Trajectory(fresh, given, prediction, position)
+        if running is None or not running.can_reach(
+            inputs, position, horizon=self._horizon, unforced=self._interpolate
+        ):
+            self._trajectories[trajectory] = fresh
+            self._observe(fresh)
             return
-        self._advance(running, given, position)
+        while running.position < position:
+            running.step_towards(self._predict, inputs, position)
+            self._observe(running)
         if scored:
             rollout = running.rollout
             self._score(rollout.steps, truth, cells, running.prediction, rollout.start[0])
 
-    def _can_reach(self, running: _Trajectory, given: Arrays, position: int) -> bool:
-        """Return whether a position is within the horizon, and the inputs until then are known."""
-        steps = position - running.position
-        if not 0 < steps <= self._horizon - running.rollout.steps:
-            return False
-        if steps == 1:
-            return True
-        if not are_alike([given, running.given]):
-            return False
-        return self._interpolate and all(_is_uniform(given[n] - running.given[n]) for n in given)
-
-    def _advance(self, running: _Trajectory, given: Arrays, position: int) -> None:
-        """Feed the model its own output up to `position`, where its other inputs are `given`."""
-        rollout = running.rollout
-        steps = position - running.position
-        for left in reversed(range(steps)):
-            if not rollout.diverged:
-                now = _between(given, running.given, left / steps)
-                inputs = rollout.next_input(now[INPUT][None].repeat(self._draws, axis=0))
-                running.prediction = np.stack([self._predict({**now, INPUT: x}) for x in inputs])
-            rollout.advance(running.prediction)
-        running.given = given
-        running.position = position
+    def _observe(self, running: SampleRollout) -> None:
+        for draw in running.prediction:
+            self._watch.add_prediction(running.rollout.steps, draw, running.rollout.start[0])
 
     def _score(
         self, steps: int, truth: Array, cells: Cells, draws: Array, start: Array | None = None
@@ -240,10 +230,21 @@ class FieldEvaluation:
         if self._draws > 1 and self._history:
             columns["persist_crps"] = field.crps(guesses["persistence"])
         self._columns = [*columns]
+        self._offer_example(steps, columns["model"], truth, draws[0])
+        if self._history:
+            self._drift_and_power.add(steps, draws[0], truth, cells.weights)
         self._errors.setdefault(steps, []).append(np.stack([*columns.values()]))
         if self._origin is not None:
             names = guesses if steps == 1 else ["rollout"]
             self._by_origin.append((self._origin, dict(zip(names, columns.values(), strict=False))))
+
+    def _offer_example(self, steps: int, errors: Array, truth: Array, prediction: Array) -> None:
+        errors = np.where(np.isnan(errors), 0, errors)
+        channel = int(errors.argmax())
+        new = _Example(steps, float(errors.sum()), channel, truth, prediction, self._origin)
+        old = self._example
+        if old is None or (new.steps, new.error) >= (old.steps, old.error):
+            self._example = new
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
         """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
@@ -254,7 +255,7 @@ class FieldEvaluation:
             channels = [f"channel {i}" for i in range(first.shape[2])]
         later = [errors for steps, some in self._errors.items() if steps > 1 for errors in some]
         means = partial(_means, columns=self._columns)
-        return {
+        results: dict[str, Any] = {
             "format": 1,
             **({"draws": self._draws} if self._draws > 1 else {}),
             "one_step": means(first),
@@ -263,6 +264,12 @@ class FieldEvaluation:
             "steps": {n: means(np.stack(self._errors[n])) for n in sorted(self._errors)},
             "members": by_member(self._by_origin),
         }
+        if self._history:
+            by_steps = results["steps"].items()
+            errors = [HorizonErrors(n, one["model"], one["persistence"]) for n, one in by_steps]
+            results["verdict"] = self._watch.judged(RolloutVerdict.of_errors(errors)).to_stored()
+            results["drift_and_power"] = self._drift_and_power.results(channels)
+        return results
 
     def text(self, results: Mapping[str, Any]) -> str:
         """Format `results` as a table."""
@@ -282,6 +289,8 @@ class FieldEvaluation:
                 f"The model is stochastic; {self._draws} draws were scored. If it is calibrated, "
                 "their spread equals mean_error, the error of their mean. Judge it by its crps."
             )
+        if verdict := RolloutVerdict.from_stored(results.get("verdict")):
+            lines += [*table_lines(results["drift_and_power"]), *verdict.sentences()]
         return "\n".join(lines)
 
     def write(self, folder: Path, results: Mapping[str, Any]) -> None:
@@ -293,10 +302,11 @@ class FieldEvaluation:
             write_table(file, ["steps", *results["one_step"]], rows)
 
     def draw(self, folder: Path, results: Mapping[str, Any]) -> None:
-        """Save vrmse.png: the error by step, and the first channel of the last sample."""
+        """Save vrmse.png: the error by step, and the worst channel of the worst rollout."""
         from matplotlib.figure import Figure
 
-        assert self._example is not None
+        example = self._example
+        assert example is not None
         figure = Figure(figsize=(14, 3.5), layout="constrained")
         curves, *panels = (figure.add_subplot(1, 4, i + 1) for i in range(4))
         steps = results["steps"]
@@ -304,9 +314,12 @@ class FieldEvaluation:
             curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()
-        truth, prediction = (np.atleast_2d(array)[0] for array in self._example)
-        prediction = masked_like(truth, prediction)
-        shown = {"truth": truth, "prediction": prediction, "error": prediction - truth}
+        truth = np.atleast_2d(example.truth)[example.channel]
+        prediction = masked_like(truth, np.atleast_2d(example.prediction)[example.channel])
+        what = "prediction"
+        if self._history:
+            what = "one step" if example.steps == 1 else f"rollout of {example.steps} steps"
+        shown = {"truth": truth, what: prediction, "error": prediction - truth}
         limit = float(np.nanmax(truth) - np.nanmin(truth)) / 2 or 1.0
         for axes, (title, values) in zip(panels, shown.items(), strict=True):
             axes.set_title(title)
@@ -319,8 +332,10 @@ class FieldEvaluation:
                 plane, origin="lower", cmap="RdBu_r", vmin=low, vmax=low + 2 * limit
             )
             figure.colorbar(image)
-        if self._origin is not None:
-            figure.suptitle(str(self._origin), parse_math=False, wrap=True)
+        title = [*results["channels"]][example.channel]
+        if example.origin is not None:
+            title += f" of {example.origin}"
+        figure.suptitle(title, parse_math=False, wrap=True)
         figure.savefig(folder / "vrmse.png")
         _draw_members(folder / "parameters.png", results["members"])
 
@@ -345,17 +360,6 @@ def _draw_members(file: Path, members: Sequence[Mapping[str, Any]]) -> None:
             axes.set_xscale("log")
     figure.legend(handles=axes.lines, loc="outside upper center", ncols=3)
     figure.savefig(file)
-
-
-def _between(first: Arrays, second: Arrays, weight: float) -> Arrays:
-    """Interpolate linearly; a weight of 0 gives exactly `first`."""
-    if not weight:
-        return first
-    return {name: first[name] + (second[name] - first[name]) * weight for name in first}
-
-
-def _is_uniform(array: Array) -> bool:
-    return not np.ptp(np.nan_to_num(array), axis=tuple(range(1, array.ndim))).any()
 
 
 def _means(errors: Array, columns: Sequence[str]) -> dict[str, float]:

@@ -5,33 +5,33 @@ from __future__ import annotations
 import itertools
 import json
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from transforms.fields import Parameters, autoregressive_stage
+from transforms.fields import autoregressive_stage
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import (
     HasRecords,
     ModelAttributes,
     NamesChannels,
     Predicts,
-    given_fields,
     supports,
 )
 from workflow.arrays.stored import fetched
 from workflow.config.loader import Config
 from workflow.contract import DataContract
+from workflow.contract.extremes import by_channel
 from workflow.driver.folder import write_json
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.ingest.local.trained_chain import for_trained_model, may_augment
+from workflow.ingest.local.trained_chain import for_trained_model, may_augment, sample_spacing
 from workflow.ingest.local.unseen_data import Simulation
 from workflow.protocols import Transform
 from workflow.scoring.cell_weights import CellWeights
@@ -41,29 +41,13 @@ from workflow.scoring.scores import verdict
 from workflow.training.validation.field_comparison import warn_of_shared_scale
 from workflow.training.validation.nearest_design import NearestDesign
 from workflow.training.validation.scoring import Normalisation
-from workflow.types import Array, Sample
+from workflow.types import Sample
 from workflow.utils.progress import Progress
-from workflow.windows import Instant, TimeWindows
-from workflow.windows.period import ANY_INTERVAL, INTERVAL
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, POSITIONS, TARGET, count_steps, single_step
+from workflow.windows.steps import POSITIONS
+from workflow.windows.trajectories import FURTHEST, PlacedStep, Predict, place_steps
 
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
 HORIZON = 30  # steps of a rollout
-FURTHEST = 1000  # steps that a rollout takes at most to reach the next validation sample
-
-Predict = Callable[[Mapping[str, Array]], Array]
-
-
-class _Step(NamedTuple):
-    """One model step of a sample. If it was trained on, it only carries a rollout forward."""
-
-    arrays: Mapping[str, Array]
-    simulation: Hashable
-    trajectory: Hashable
-    position: int
-    scored: bool
-    sample: Sample
 
 
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
@@ -94,14 +78,14 @@ def evaluate_fields(
     contract = trained.contract()
     pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
     windows = pipeline().windows
+    spacing = sample_spacing(chain, windows, contract, augments=bool(config.replay.augment))
     maker = next(stage for stage in chain if target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
     contracts = [lambda: contract]  # of the model, and then of each series
-    steps: Iterable[_Step]
+    steps: Iterable[PlacedStep]
     if simulations is None:
         samples = _validation_samples(trained.validated)
-        apart = may_augment(chain) or bool(config.replay.augment)
-        steps = list(_place(samples, windows, apart=apart))
+        steps = list(place_steps(samples, spacing))
         horizon = horizon or _reach(steps)
     else:
         steps = _steps_of(simulations, pipeline, contracts)
@@ -117,6 +101,7 @@ def evaluate_fields(
         labels = [channel.label for channel in contract.channels([target])]
         labels = labels if len(labels) == first.arrays[target].size else [target]
         return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
+    periodic = ModelAttributes(surrogate.model).periodic or False
     evaluation = FieldEvaluation(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
@@ -124,7 +109,9 @@ def evaluate_fields(
         history=history,
         nearest=nearest,
         horizon=horizon or HORIZON,
-        interpolate=simulations is None and _is_unforced(chain, windows),
+        interpolate=simulations is None and spacing.unforced,
+        periodic=None if POSITIONS in first.arrays else periodic,
+        extremes=by_channel(trained.extremes(), contract, target),
     )
     counts = Counter[Hashable]()
     fingerprints = []
@@ -137,6 +124,8 @@ def evaluate_fields(
             arrays = fetched(without_context(step.arrays))
             cells = weights.of(step.sample.box, arrays, target)
             origin = Origin.of(step.sample)
+            if not step.is_last:  # a sample has only the time of its last step
+                origin = origin._replace(time_s=np.nan)
             if step.sample.member and len(contracts) > 2:  # each series counts from 0
                 origin = origin._replace(simulation=f"{origin.simulation} of {step.sample.stream}")
             evaluation.add(
@@ -191,12 +180,12 @@ def _limit(config: Config) -> str:
     return f"validation.windows={validation.windows} with {by_samples}"
 
 
-def _is_one_cell(step: _Step, target: str) -> bool:
+def _is_one_cell(step: PlacedStep, target: str) -> bool:
     return set(step.arrays[target].shape[1:]) == {1}
 
 
 def _evaluate_losses(
-    evaluation: Any, steps: Iterable[_Step], folder: Path, screen: Progress
+    evaluation: Any, steps: Iterable[PlacedStep], folder: Path, screen: Progress
 ) -> dict[str, Any]:
     with screen:
         for count, step in enumerate((step for step in steps if step.scored), 1):
@@ -222,7 +211,7 @@ def _nearest(trained: TrainedRun, surrogate: Any, target: str) -> Predict | None
 def _evaluate_numbers(
     predict: Predict,
     nearest: Predict | None,
-    steps: Iterable[_Step],
+    steps: Iterable[PlacedStep],
     target: str,
     labels: Sequence[str],
     folder: Path,
@@ -250,22 +239,6 @@ def _evaluate_numbers(
     return results
 
 
-def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> bool:
-    """Return whether the inputs between two samples are known: only the time changes, evenly."""
-    if windows is None:
-        return False
-    source = windows.description
-    used = {record for stage in chain for record in given_fields(stage)}
-    for settings in (vars(stage) for stage in chain if isinstance(stage, Parameters)):
-        if settings["time"] and windows.step.tolerance is None:
-            return False
-        names = settings["names"]
-        if INTERVAL in (names or ()):
-            return False
-        used.update(source.parameters or ["unknown"] if names is None else names)
-    return not used.intersection(source.varying) if source.components else not used
-
-
 def _validation_samples(checkpoint: Path) -> list[Sample]:
     if not (samples := stored_held_out_samples(checkpoint)):
         raise DataError(f"{checkpoint} has no validation samples. Pass data with --on.")
@@ -276,58 +249,19 @@ def _steps_of(
     simulations: Iterable[Simulation],
     make: Callable[..., Pipeline],
     contracts: list[Callable[[], DataContract]],
-) -> Iterator[_Step]:
+) -> Iterator[PlacedStep]:
     """Yield the steps of each series, after adding what returns its contract to the list."""
     for i, series in enumerate(simulations):
         pipeline = make(where=series.path)
         contracts.append(pipeline.own_contract)
-        for step in _place(series.samples(pipeline), pipeline.windows):
+        samples = series.samples(pipeline)
+        first = [*itertools.islice(samples, 1)]  # with which an unknown time step is inferred
+        spacing = sample_spacing((), pipeline.windows, pipeline.contract)
+        for step in place_steps(itertools.chain(first, samples), spacing):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))
 
 
-def _place(
-    samples: Iterable[Sample], windows: TimeWindows | None, *, apart: bool = False
-) -> Iterator[_Step]:
-    """Number the steps of each member and box. An irregular interval starts a new trajectory.
-
-    With `apart`, each sample is a trajectory of its own, as random patches are.
-    """
-    latest: dict[Hashable, tuple[Sample, int, int]] = {}  # sample, first iteration, output
-    reached: dict[Hashable, int] = {}
-    stride, history = (windows.stride, windows.history) if windows else (1, 0)
-    for sample in samples:
-        simulation = sample.member.index if sample.member else sample.stream
-        key = simulation, sample.box.index, sample.box.extent
-        first, output = sample.iteration, 0
-        if key in latest and windows and not apart:
-            before, start, position = latest[key]
-            if outputs := _outputs_between(before, sample, windows):
-                first, output = start, position + outputs
-        latest[key] = sample, first, output
-        trajectory, steps = (key, first, output % stride), count_steps(sample.arrays, history)
-        for i, position in enumerate(range(output // stride - steps + 1, output // stride + 1)):
-            if position > reached.get(trajectory, position - 1):
-                reached[trajectory] = position
-                unseen = sample.member is not None or i == steps - 1
-                arrays = single_step(sample.arrays, history, i)
-                yield _Step(arrays, simulation, trajectory, position, unseen, sample)
-
-
-def _outputs_between(earlier: Sample, later: Sample, windows: TimeWindows) -> int:
-    step = windows.step
-    if step.tolerance == ANY_INTERVAL and windows.history:  # times cannot show a missing output
-        end = fetched(single_step(earlier.arrays, windows.history))[TARGET]
-        inputs = fetched(single_step(later.arrays, windows.history, 0))[INPUT]
-        start = latest_frame(inputs[None], windows.history, len(end))[0]
-        outputs = count_steps(later.arrays, windows.history) * windows.stride
-        return outputs if np.array_equal(start, end, equal_nan=True) else 0
-    timed = step.tolerance is not None and step.known and step.known.time_s
-    if earlier.member and later.member and not timed:
-        return later.member.step - earlier.member.step
-    return step.count(Instant(later.iteration - earlier.iteration, later.time_s - earlier.time_s))
-
-
-def _reach(steps: Iterable[_Step]) -> int:
+def _reach(steps: Iterable[PlacedStep]) -> int:
     """Return a horizon that lets rollouts reach the next of the sparse validation samples."""
     positions: dict[Hashable, list[int]] = {}
     for step in steps:

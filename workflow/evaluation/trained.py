@@ -16,6 +16,7 @@ from workflow.abilities.transform_abilities import augments, supports
 from workflow.aliases.stored_text import keep_stored_text
 from workflow.config.loader import Config, read_config
 from workflow.contract import DataContract
+from workflow.contract.extremes import Extremes
 from workflow.driver.planning.adapters import build_chain
 from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.pretrained import with_fields
@@ -34,7 +35,12 @@ from workflow.state.checkpoint import (
     read_samples,
 )
 from workflow.state.plugin_code import warn_of_changed_transforms
-from workflow.state.source_facts import layout_overrides, source_facts
+from workflow.state.source_facts import (
+    layout_overrides,
+    resume_arrays,
+    source_facts,
+    stored_extremes,
+)
 from workflow.types import Sample
 
 log = logging.getLogger(__name__)
@@ -96,6 +102,10 @@ class TrainedRun:
         """Return what is known of the training data."""
         is_saved = (self.checkpoint / FACTS).exists()  # a config alone can make samples
         return DataContract.from_stored(source_facts(self.checkpoint) if is_saved else {})
+
+    def extremes(self) -> Extremes:
+        """Return the lowest and highest value of each field component in training."""
+        return stored_extremes(resume_arrays(self.validated))
 
     def replay_samples(self) -> list[Sample]:
         """Return training samples for the baselines."""

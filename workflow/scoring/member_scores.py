@@ -28,7 +28,8 @@ class Origin(NamedTuple):
 
     def __str__(self) -> str:
         values = (f"{name} {value:.4g}" for name, value in self.parameters.items())
-        return ", ".join([self.simulation, f"time {self.time_s:g}", *values])
+        time = [] if np.isnan(self.time_s) else [f"time {self.time_s:g}"]
+        return ", ".join([self.simulation, *time, *values])
 
 
 def by_member(scores: Iterable[tuple[Origin, Mapping[str, Array]]]) -> list[dict[str, Any]]:

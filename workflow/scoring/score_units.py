@@ -37,6 +37,7 @@ class Scoring:
 
     Attributes:
         batch_size: The most samples that the network gets at once.
+        draw: Numbers the predictions that must not share their random numbers.
         units: Those of the loss.
         window_units: Those of the samples' own window, if it is one of several.
         window_loss: The learner sets this to the total loss in `window_units`, or else in `units`.
@@ -45,6 +46,7 @@ class Scoring:
     """
 
     batch_size: int = EVALUATION_SAMPLES
+    draw: int = 0
     units: Units = field(default_factory=dict)
     window_units: Units | None = None
     window_loss: float | None = None

@@ -121,7 +121,9 @@ EVENTS = {
     "transform/leave": "A reader has disconnected.",
     "validation/baselines": "The scores of the model and of its baselines.",
     "validation/members": "The `parameters` and `errors` of each validation member.",
-    "validation/rollout": "The normalised RMSE of `model` and `persistence` at each step.",
+    "validation/rollout": "The VRMSE of `model` and `persistence` after 1, 2, ... steps, with NaN "
+    "where there is no sample, and the `verdict`, as `rollout` in summary.json.",
+    "validation/remedy": "The final model loses; `why` names the likely remedy.",
     "vote/deal": "The learners that compute each micro-batch of a step.",
     "vote/excluded": "A `learner` was excluded after the votes that it lost.",
     "vote/fault": "The gradients of a micro-batch differ.",

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from workflow.contract.description import KEY, DataContract
+from workflow.contract.extremes import Extremes
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import decode_json, read_metadata, read_samples
+from workflow.types import Array
 
 WINDOWS = "time_windows"  # key of checkpoint.json in formats 7 and 8: their "period" and "source"
 
@@ -33,10 +35,24 @@ def layout_overrides(facts: Mapping[str, Any]) -> list[str]:
     return ["source.layout.ascending=false"] if layout and "ascending" not in layout else []
 
 
-def _from_resume_state(checkpoint: Path) -> dict[str, Any]:
+def resume_arrays(checkpoint: Path) -> Mapping[str, Array]:
+    """Return those of a checkpoint, or none if only its weights are intact."""
     try:
-        windows = read_samples(checkpoint).get("windows/about")
-    except CheckpointError:  # only its weights are intact
-        windows = None
-    about = {} if windows is None else decode_json(windows)
+        return read_samples(checkpoint)
+    except CheckpointError:
+        return {}
+
+
+def stored_extremes(arrays: Mapping[str, Array]) -> Extremes:
+    """Return those that the run's time windows have seen, as far as `resume_arrays` has them."""
+    return dict(_windows_state(arrays).get("ranges", {}))
+
+
+def _from_resume_state(checkpoint: Path) -> dict[str, Any]:
+    about = _windows_state(resume_arrays(checkpoint))
     return {"period": about.get("inferred", {}).get("period"), "source": about.get("source")}
+
+
+def _windows_state(arrays: Mapping[str, Array]) -> Mapping[str, Any]:
+    windows = arrays.get("windows/about")
+    return {} if windows is None else decode_json(windows)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from workflow.contract.comparison import TIME_TOLERANCE as TIME_TOLERANCE
-from workflow.types import Member
+from workflow.types import Frame, Member
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +39,12 @@ class Instant(NamedTuple):
 def own_iteration(member: Member) -> int:
     """Return a frame's iteration number in its member's output, or else its position there."""
     return member.step if member.iteration is None else member.iteration
+
+
+def instant_of(frame: Frame) -> Instant:
+    """Place a frame in its simulation's own time."""
+    iteration = frame.iteration if frame.member is None else own_iteration(frame.member)
+    return Instant(int(iteration), float(frame.time_s) if math.isfinite(frame.time_s) else 0.0)
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from workflow.windows.division import (
     Tracks,
 )
 from workflow.windows.growth import GrowthMonitor
-from workflow.windows.period import Instant, ModelStep, own_iteration
+from workflow.windows.period import Instant, ModelStep, instant_of
 
 log = logging.getLogger(__name__)
 
@@ -111,6 +111,11 @@ class TimeWindows:
         """The interval between outputs, if it is known."""
         return self.step.known
 
+    @property
+    def extremes(self) -> Mapping[str, tuple[float, float]]:
+        """The lowest and highest accepted value of each component."""
+        return self._ranges
+
     def contract(self) -> DataContract:
         """Return what the windows have learned of the source."""
         return replace(self.description, step=self.step.known, stride=self.stride)
@@ -121,10 +126,10 @@ class TimeWindows:
             self.step = self.step.fixed(Instant(*contract.step))
         self.description = contract
 
-    def step_mismatch(self) -> str:
-        """Return the error message for `other_step`."""
+    def step_mismatch(self, found: Instant | None = None) -> str:
+        """Return the error message for an interval, by default `other_step`."""
         known = self.step.known
-        found = self.other_step
+        found = found or self.other_step
         assert known is not None
         assert found is not None
         return (
@@ -337,13 +342,8 @@ class TimeWindows:
 
     def _output(self, frame: Frame, place: Place, values: Array) -> Output:
         """Place a frame in its simulation's own time, with the parameters that it omits."""
-        iteration = frame.iteration
-        number = -1
-        member = frame.member
-        if member is not None:
-            number = member.step
-            iteration = own_iteration(member)
-        at = Instant(int(iteration), float(frame.time_s) if math.isfinite(frame.time_s) else 0.0)
+        at = instant_of(frame)
+        number = -1 if frame.member is None else frame.member.step
         parameters = dict(frame.parameters)
         interval = None
         track = self._tracks.get(place)

@@ -9,12 +9,18 @@ from typing import Any
 
 import numpy as np
 
+from transforms.fields import Parameters
 from workflow.abilities import transform_abilities as abilities
+from workflow.abilities.model_abilities import given_fields
 from workflow.abilities.transform_abilities import Unrolls, WrapsFunction, supports
+from workflow.contract import DataContract
 from workflow.ingest import chain as chains
 from workflow.plugins import Call
 from workflow.protocols import Transform
 from workflow.types import Dropped, Frame
+from workflow.windows import TimeWindows
+from workflow.windows.period import INTERVAL
+from workflow.windows.trajectories import Spacing
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +43,38 @@ def for_trained_model(chain: Sequence[Transform]) -> tuple[Transform, ...]:
 def may_augment(chain: Sequence[Transform]) -> bool:
     """Return whether two samples of one place may be cut or changed differently."""
     return any(_may_augment(stage) for stage in chains.after_window(chain))
+
+
+def sample_spacing(
+    chain: Sequence[Transform],
+    windows: TimeWindows | None,
+    source: DataContract,
+    *,
+    augments: bool = False,
+) -> Spacing:
+    """Return how a chain's samples follow each other. `augments` is for `replay.augment`."""
+    if windows is None:
+        return Spacing()
+    return Spacing(
+        step=windows.step,
+        stride=windows.stride,
+        history=windows.history,
+        apart=augments or may_augment(chain),
+        unforced=_is_unforced(chain, windows, source),
+    )
+
+
+def _is_unforced(chain: Sequence[Transform], windows: TimeWindows, source: DataContract) -> bool:
+    """Return whether the inputs between two samples are known: only the time changes, evenly."""
+    used = {record for stage in chain for record in given_fields(stage)}
+    for settings in (vars(stage) for stage in chain if isinstance(stage, Parameters)):
+        if settings["time"] and windows.step.tolerance is None:
+            return False
+        names = settings["names"]
+        if INTERVAL in (names or ()):
+            return False
+        used.update(source.parameters or ["unknown"] if names is None else names)
+    return not used.intersection(source.varying) if source.components else not used
 
 
 def _may_augment(stage: Transform) -> bool:

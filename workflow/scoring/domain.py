@@ -1,0 +1,171 @@
+"""Tell from fields (channels, *grid) which axes are periodic, and which integrals are conserved.
+
+An axis is periodic if the fields cross its *seam*, from the last cell to the first, as they cross
+the cell faces beside it. The jump alone does not show that, because two walls can hold a field at
+the same value. So the slope and the curvature must continue too. A rough field has neither, so
+its two edges must be correlated like neighbours.
+
+A channel is conserved if its mean changes by a negligible fraction of the change of its cells.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from workflow.types import Array
+
+MIN_CELLS = 8  # along an axis
+MAX_LINES = 128  # of one frame, that are examined along an axis
+ORDERS = (1, 2, 3)  # of the differences across the seam
+ALIKE = 1.7  # the factor within which they equal those beside it
+BROKEN = 2.5  # and the one from which they do not
+QUIET = 0.03  # of the typical difference or change; with less, nothing has reached an edge
+EQUAL = 0.15  # a jump below this share of those beside it shows a symmetry, not a neighbour
+KEPT, CHANGED = 3e-4, 1e-3  # the change of a mean, over the RMS change of the cells
+ROUNDING = 2.0**-23  # of float32, in which many solvers compute whatever they write
+
+Change = tuple[Array, Array]  # an earlier and a later frame of one simulation
+
+
+class Finding(NamedTuple):
+    """Whether a property holds, or None if the data cannot tell, and a clause that says why."""
+
+    holds: bool | None
+    evidence: str
+
+
+def axis_name(axis: int, dimensions: int) -> str:
+    """Name an axis of a grid by its place in array order."""
+    return "zyx"[axis - dimensions]
+
+
+@np.errstate(all="ignore")
+def find_periodicity(frames: Sequence[Array], axis: int) -> Finding:
+    """Judge one axis of the grid. One channel that breaks at the seam outweighs all others."""
+    if frames[0].shape[1 + axis] < MIN_CELLS:
+        return Finding(None, f"it has fewer than {MIN_CELLS} cells")
+    channels = np.stack([_lines(frame, axis) for frame in frames], axis=1)
+    findings = [_judge_seam(lines) for lines in channels]
+    return min(findings, key=lambda finding: [False, True, None].index(finding.holds))
+
+
+def _lines(frame: Array, axis: int) -> Array:
+    """Return some lines of cells along an axis, (channels, lines, cells)."""
+    moved = np.moveaxis(frame, 1 + axis, -1)[:, None]
+    across = moved.shape[1:-1]
+    count = math.prod(across)
+    chosen = np.linspace(0, count - 1, min(count, MAX_LINES)).astype(int)
+    index: Any = (slice(None), *np.unravel_index(chosen, across))
+    return np.asarray(moved[index], np.float64)
+
+
+class _Seam(NamedTuple):
+    """The RMS differences of one order, as ratios."""
+
+    over_neighbours: float  # across the seam, over those beside it
+    over_interior: float  # across the seam, over the largest elsewhere
+    activity: float  # beside the seam, over the typical one
+    size: float  # across the seam, over the typical difference between neighbours
+
+
+def _judge_seam(lines: Array) -> Finding:
+    """Judge the lines (frames, lines, cells) of one channel."""
+    seams = [_measure_seam(lines, order) for order in ORDERS]
+    for seam, what in zip(seams, ("values", "slope", "curvature"), strict=True):
+        if seam.over_neighbours > BROKEN and seam.over_interior > 1:
+            return Finding(False, _describe_jump(what, seam))
+    jump = seams[0]
+    if not jump.activity > QUIET:
+        return Finding(None, "the fields hardly vary at its edges")
+    if jump.over_neighbours < EQUAL:
+        return Finding(None, "its edges are nearly equal, as at two walls or a repeated point")
+    evidence = _describe_jump("values", jump)
+    is_smooth = seams[-1].size < 1 and seams[-1].over_interior < 1
+    if not all(seam.over_neighbours < (BROKEN if is_smooth else ALIKE) for seam in seams):
+        return Finding(None, f"{evidence}, and the fields are not as smooth there")
+    if not (is_smooth or _edges_correlate(lines)):
+        return Finding(None, f"{evidence}, but the two edges do not vary together")
+    return Finding(True, evidence)
+
+
+def _describe_jump(what: str, seam: _Seam) -> str:
+    ratio = seam.over_neighbours
+    size = f"{ratio:.1f}" if ratio < 1000 else "over 1000"
+    return f"the jump in the {what} across the edge is {size} times that beside it"
+
+
+def _measure_seam(lines: Array, order: int) -> _Seam:
+    """Weight all frames equally, so that neither growth nor a passing shock decides."""
+    wrapped = np.concatenate([lines, lines[..., :order]], axis=-1)
+    squares = _mean(np.square(np.diff(wrapped, order)), axis=1)  # (frames, cells)
+    rounding = (2**order * ROUNDING) ** 2 * _mean(np.square(lines), axis=(1, 2))
+    is_resolved = _mean(squares, axis=1) > rounding
+    squares = squares[is_resolved]
+    typical = _mean(np.square(np.diff(lines[is_resolved])), axis=(1, 2))
+    across = squares[:, -order:].mean(axis=1)
+    beside = (squares[:, 0] + squares[:, -order - 1]) / 2
+    share = _mean(across / (across + beside))
+    profile = np.nan_to_num(_mean(squares / _mean(squares, axis=1)[:, None], axis=0))
+    return _Seam(
+        over_neighbours=float(np.sqrt(share / (1 - share))),
+        over_interior=float(np.sqrt(profile[-order:].max() / profile[:-order].max())),
+        activity=math.sqrt(min(profile[0], profile[-order - 1])),
+        size=math.sqrt(_mean(across / typical)),
+    )
+
+
+def _edges_correlate(lines: Array) -> bool:
+    """Return whether the first and the last cells vary together, about as neighbours do."""
+    edges = lines[..., [-2, -1, 0, 1]].reshape(-1, 4)
+    edges = np.unique(edges[~np.isnan(edges).any(axis=1)], axis=0)
+    if len(edges) < 4:
+        return False
+    before, across, after = np.corrcoef(edges.T).diagonal(1)
+    by_chance = 3 / math.sqrt(len(edges))
+    return bool(across > max(0.1, by_chance, 0.8 * min(before, after)))
+
+
+@np.errstate(all="ignore")
+def find_conservation(changes: Sequence[Change], channel: int) -> Finding:
+    """Judge the sum of a channel over its valid cells."""
+    ratios = []
+    for earlier, later in changes:
+        change = later[channel].astype(np.float64) - earlier[channel]
+        size = _rms(change)
+        rounding = 4 * ROUNDING * _rms(later[channel]) / math.sqrt(change.size)
+        drift = abs(float(_mean(change)))
+        is_resolved = rounding < KEPT * size or drift > 100 * rounding
+        if size > 0 and is_resolved:
+            ratios.append(drift / size)
+    if not ratios:
+        return Finding(None, "it hardly changes")
+    ratio = float(np.mean(ratios))
+    evidence = f"its mean changes by {ratio:.1g} of what its cells do"
+    if ratio > CHANGED:
+        return Finding(False, evidence)
+    return Finding(True if ratio < KEPT else None, evidence)
+
+
+@np.errstate(all="ignore")
+def reaches_edges(changes: Sequence[Change], axis: int) -> bool:
+    """Return whether a field changes at both ends of an axis. Until then, an outflow is hidden."""
+    reached = np.zeros(2, bool)
+    for earlier, later in changes:
+        squares = _mean(np.square(_lines(later, axis) - _lines(earlier, axis)), axis=1)
+        ends = squares[:, [0, -1]] / _mean(squares, axis=1)[:, None]
+        reached |= (ends > QUIET**2).any(axis=0)
+    return bool(reached.all())
+
+
+def _rms(values: Array) -> float:
+    return math.sqrt(_mean(np.square(values, dtype=np.float64)))
+
+
+def _mean(values: Array, axis: int | tuple[int, ...] | None = None) -> Array:
+    """Like `np.nanmean`, without its warning if no value is valid."""
+    valid = ~np.isnan(values)
+    return np.asarray(values.sum(axis, where=valid) / valid.sum(axis))

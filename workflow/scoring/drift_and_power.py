@@ -1,0 +1,116 @@
+"""The drift of each channel's integral in rollouts, and its power in bands of wavelengths."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.scoring.field_scores import ROUNDING
+from workflow.types import Array
+
+BANDS = ("long", "medium", "short")
+SHORTEST_CELLS = (8, 4)  # the wavelengths down to which the first two bands reach
+LEGEND = (
+    "drift: the error of the integral, over the integral of the true magnitude.\n"
+    "long, medium, short: the power over the true power, in waves of at least 8 cells, of 4 to 8, "
+    "and of fewer."
+)
+
+
+def integral_drift(prediction: Array, truth: Array, weights: Array | None) -> Array:
+    """Return |integral of the error| / integral of |truth| over the valid cells, by channel."""
+    sizes = np.nan_to_num(np.broadcast_to(1.0 if weights is None else weights, truth.shape))
+    total = functools.partial(np.sum, axis=tuple(range(1, truth.ndim)), where=~np.isnan(truth))
+    error = np.abs(total((prediction.astype(np.float64) - truth) * sizes))
+    magnitude = total(np.abs(truth, dtype=np.float64) * sizes)
+    return np.where(magnitude > 0, np.where(np.isnan(error), np.inf, error) / magnitude, np.nan)
+
+
+def band_power(field: Array, valid: Array, periodic: Sequence[bool]) -> Array:
+    """Return the variance of a field (channels, *grid) in each band, (bands, channels).
+
+    An axis that is not periodic gets a Hann window, or the jump between its edges would add power
+    to all bands. Invalid cells count as the mean.
+    """
+    grid = field.shape[1:]
+    axes = tuple(range(1, field.ndim))
+    total = field.sum(axes, np.float64, keepdims=True, where=valid)
+    centred = np.where(valid, field - total / valid.sum(axes, keepdims=True), 0)
+    windows = [
+        np.ones(cells) if wraps else np.hanning(cells + 2)[1:-1]
+        for cells, wraps in zip(grid, periodic, strict=True)
+    ]
+    centred *= functools.reduce(np.multiply.outer, windows)
+    power = np.square(np.abs(np.fft.fftn(centred, axes=axes, norm="forward")))
+    squares = functools.reduce(np.add.outer, [np.fft.fftfreq(cells) ** 2 for cells in grid])
+    band = np.digitize(squares, [(1 + 1e-9) / cells**2 for cells in SHORTEST_CELLS])
+    return np.array([power[:, band == i].sum(axis=1) for i in range(len(BANDS))])
+
+
+class DriftAndPower:
+    """Accumulates both over the rollouts that reach the largest number of steps.
+
+    Args:
+        periodic: Whether all axes are, or each; None for the nodes of a mesh, which have no bands.
+    """
+
+    def __init__(self, periodic: bool | Sequence[bool] | None) -> None:
+        self._periodic = periodic
+        self._steps = 0
+        self._pending: tuple[Array, Array, Array | None] | None = None
+        self._drifts: list[Array] = []
+        self._powers: list[Array] = []  # predicted and true, (2, bands, channels)
+
+    def add(self, steps: int, prediction: Array, truth: Array, weights: Array | None) -> None:
+        """Take the result of so many steps. It is measured only if no longer one follows."""
+        if steps < self._steps:
+            return
+        if steps == self._steps:
+            self._measure()
+        else:
+            self._steps, self._drifts, self._powers = steps, [], []
+        self._pending = prediction, truth, weights
+
+    def _measure(self) -> None:
+        if self._pending is None:
+            return
+        prediction, truth, weights = self._pending
+        self._pending = None
+        self._drifts.append(integral_drift(prediction, truth, weights))
+        if self._periodic is not None:
+            periodic = np.resize(self._periodic, truth.ndim - 1).tolist()
+            valid = ~np.isnan(truth)
+            self._powers.append(
+                np.stack([band_power(f, valid, periodic) for f in (prediction, truth)])
+            )
+
+    @np.errstate(all="ignore")
+    def results(self, channels: Sequence[str]) -> dict[str, Any]:
+        """Return the "steps", and by channel the mean "drift" and the ratio in each band."""
+        self._measure()
+        columns = {"drift": np.mean(self._drifts, axis=0)}
+        if self._powers:
+            predicted, true = np.sum(self._powers, axis=0)
+            has_power = true > ROUNDING**2 * true.sum(axis=0)
+            ratios = np.where(np.isnan(predicted), np.inf, predicted) / true
+            columns |= zip(BANDS, np.where(has_power, ratios, np.nan), strict=True)
+        by_channel = {
+            name: {column: float(values[i]) for column, values in columns.items()}
+            for i, name in enumerate(channels)
+        }
+        return {"version": 1, "steps": self._steps, "channels": by_channel}
+
+
+def table_lines(results: Mapping[str, Any]) -> list[str]:
+    """Format `DriftAndPower.results`."""
+    columns = next(iter(results["channels"].values()))
+    heading = f"at step {results['steps']}"
+    lines = [f"{heading:20}" + "".join(f"{column:>13}" for column in columns)]
+    for name, values in results["channels"].items():
+        cells = ("-" if math.isnan(value) else f"{value:.3g}" for value in values.values())
+        lines.append(f"  {name:18}" + "".join(f"{cell:>13}" for cell in cells))
+    return lines + LEGEND.splitlines()[: len(columns)]
