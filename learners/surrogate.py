@@ -62,7 +62,7 @@ from workflow.aliases import canonical_specs
 from workflow.aliases.stored_text import keep_stored_text
 from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
-from workflow.contract import DataContract
+from workflow.contract import DataContract, extremes
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
@@ -72,9 +72,8 @@ from workflow.state.checkpoint import (
     list_checkpoints,
     read_checkpoint,
     read_newest_valid,
-    read_samples,
 )
-from workflow.state.source_facts import source_facts
+from workflow.state.source_facts import resume_arrays, source_facts, stored_extremes
 from workflow.types import Array
 from workflow.utils.commands import billow_command
 from workflow.utils.files import check_new_path
@@ -510,11 +509,13 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = inference_weights(state)
     about = build_header(facts, weights, moments) | source_facts(path)
+    saved = resume_arrays(path)
+    about |= extremes.to_header(stored_extremes(saved))
     about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
-        **{EXAMPLE + name: array for name, array in _examples(path, about).items()},
+        **{EXAMPLE + name: array for name, array in _examples(saved, about).items()},
     }
     return path, arrays, about
 
@@ -736,12 +737,9 @@ def build_header(
     }
 
 
-def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
+def _examples(saved: Mapping[str, Array], about: Mapping[str, Any]) -> dict[str, Array]:
     """Return a few evenly spaced validation samples, if the checkpoint has any."""
-    try:
-        held = under(HELD_OUT, read_samples(path))
-    except CheckpointError:  # its weights can still be exported
-        return {}
+    held = under(HELD_OUT, saved)
     intact = [sample for sample in ragged.split(held) if is_intact(sample.values())]
     if not intact or {"use": trusted.RAGGED} in about["transforms"]:
         return {}

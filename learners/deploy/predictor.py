@@ -20,6 +20,7 @@ from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find
 from learners.inference.fill_values import without_fills
 from learners.inference.function import UnitlessOutput
 from learners.inference.methods import declared_methods
+from learners.inference.novelty import USUAL_NOVELTY, root_mean_square, standardised
 from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted
 from learners.runtime.environment import deterministic_torch
@@ -40,7 +41,6 @@ from workflow.windows.rollout import Memory
 log = logging.getLogger(__name__)
 
 PATCH, PARAMETERS = "transforms.fields:Patch", "transforms.fields:Parameters"
-USUAL_NOVELTY = 2.0  # standard deviations of the training data that are no anomaly
 
 Arrays = Mapping[str, Array]
 
@@ -249,9 +249,7 @@ class Predictor:
         return self._rms(self._normalised(name, output[None]) - seen)
 
     def _rms(self, array: Array) -> float:
-        cells = array[~np.isnan(array)] if self.masks else array.reshape(-1)
-        squares = np.einsum("i,i->", cells, cells, dtype=np.float64)
-        return math.sqrt(squares / cells.size) if cells.size else math.nan
+        return root_mean_square(array, masks=self.masks)
 
     def _rms_from_moments(self, name: str, array: Array) -> float | None:
         """Return the RMS of a normalised array without reading it, if it is stored and unmasked."""
@@ -306,13 +304,7 @@ class Predictor:
         return {name: np.asarray(arrays[name])[None] for name in names}
 
     def _normalised(self, name: str, batch: Array) -> Any:
-        if (normaliser := self._surrogate.normaliser) is not None:
-            return normaliser.normalise(name, batch, self._surrogate.moments)
-        if not len(examples := self._surrogate.examples.get(name, ())):
-            return batch
-        axes = (0, 1) if name == self._cloud else None
-        mean, std = np.nanmean(examples, axes, np.float64), np.nanstd(examples, axes, np.float64)
-        return ((batch - mean) / np.where(std > 0, std, 1)).astype(np.float32)
+        return standardised(self._surrogate, name, batch, is_cloud=name == self._cloud)
 
 
 def _only_sample(batch: Array) -> Array:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from learners.data.inputs import Shape, fits
 from learners.inference.boundaries import Boundaries
+from learners.inference.novelty import TOPIC, NoveltyCheck
 from learners.inference.parameters import ParameterInputs
 from learners.inference.trained import TrainedModel
 from workflow.abilities.context_arrays import without_context
@@ -38,6 +39,7 @@ class InputCheck:
         self._needs = needs
         self._parameters = parameters
         self._boundaries = boundaries
+        self._novelty = NoveltyCheck(trained)
         self._warned: set[str] = set()
         self._grids: set[tuple[int, ...]] = set()  # that were compared elsewhere
         self._last_shapes: list[torch.Size] = []
@@ -92,11 +94,25 @@ class InputCheck:
             self._parameters.check_ranges(tensors)
             if INPUT in tensors:
                 self._boundaries.check(tensors[INPUT])
-            for topic, text, doubt in [*self._of_grid(tensors), *self._of_meshes(tensors)]:
-                if topic not in self._warned:
-                    self._warned.add(topic)
-                    log.warning("%s. %s", text, doubt)
+            self._warn([*self._of_grid(tensors), *self._of_meshes(tensors)])
+            if INPUT in tensors:
+                self._warn(self._of_state(tensors[INPUT]))
         self._last_shapes = shapes
+
+    def _warn(self, differences: Iterable[Difference]) -> None:
+        for topic, text, doubt in differences:
+            if topic not in self._warned:
+                self._warned.add(topic)
+                log.warning("%s. %s", text, doubt)
+
+    def _of_state(self, inputs: Tensor) -> Iterator[Difference]:
+        if TOPIC in self._warned or inputs.ndim < 3 or not self._novelty.is_possible:
+            return
+        cells = inputs.detach()[self._novelty.thinned(tuple(inputs.shape))]
+        cells = self._boundaries.hidden(cells if cells.dtype == torch.float32 else cells.double())
+        with suppress(DataError):  # the call itself reports what is wrong with its input
+            if difference := self._novelty.difference(cells.numpy(force=True)):
+                yield difference
 
     def _of_grid(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
         if INPUT in tensors and INPUT in self._samples:

@@ -11,7 +11,7 @@ import base64
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
@@ -97,7 +97,13 @@ def record(
     return {}
 
 
-def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: object) -> None:
+def verify(
+    model: Any,
+    network: nn.Module,
+    facts: Mapping[str, Any],
+    where: object,
+    changed_settings: Sequence[str] = (),
+) -> None:
     """Warn if a loaded network does not give the output in a checkpoint's or export's metadata."""
     check = facts.get(SELF_CHECK)
     if not isinstance(check, Mapping) or check.get("version") not in (1, VERSION):
@@ -120,6 +126,10 @@ def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: obje
         what = f"gives another output than in its training, by {100 * off:.3g} %"
     except Exception as e:  # the user's code can raise anything
         what = f"fails on an input that it took in its training ({describe_error(e)})"
+    if changed_settings:
+        keys = ", ".join(changed_settings)
+        log.warning("%s: with another %s, the model %s.", where, keys, what)
+        return
     changed = ", ".join(map(str, plugin_code.changed_files(facts)))
     cause = (
         f"{changed} has changed; the run folder has the earlier code in {plugin_code.FOLDER}/."

@@ -16,10 +16,11 @@ from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
 from learners.state.snapshots import WEIGHTS, copy_network, lazy_weights
+from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes, network_seed
 from workflow.aliases import canonical_specs
 from workflow.errors import CheckpointError, ConfigError
-from workflow.plugins import expand_path, shorten
+from workflow.plugins import Call, expand_path, shorten
 from workflow.protocols import SELF_CHECK
 from workflow.state.checkpoint import (
     best_or_all,
@@ -141,4 +142,14 @@ def verify_pretrained(model: Any, facts: Mapping[str, Any]) -> None:
     if SELF_CHECK in facts and ModelAttributes(model).init_strict:
         network = build_network(model := on_cpu(model), facts["seed"])
         load_pretrained(network, model.init_from)
-        verify(model, network, facts, "learners.model.init_from")
+        verify(model, network, facts, KEY, _changed_settings(model, facts))
+
+
+def _changed_settings(model: Any, facts: Mapping[str, Any]) -> list[str]:
+    """Return the arguments of the network that differ from those of its training."""
+    network, trained = getattr(model, "network", None), facts["model"].get("network")
+    if not (isinstance(network, Call) and isinstance(trained, Mapping)):
+        return []
+    own = plugins.spec(model)["network"]
+    keys = sorted(key for key in {*own, *trained} if own.get(key) != trained.get(key))
+    return [f"learners.model.network.{key}" for key in keys if key != "use"]

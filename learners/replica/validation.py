@@ -34,6 +34,7 @@ from workflow.abilities.model_abilities import (
     supports,
 )
 from workflow.scoring.callbacks import CallbackRequest, CallbackResults
+from workflow.scoring.score_units import scoring_of
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
 
@@ -133,7 +134,7 @@ class ValidatingReplica(ModelReplica):
         where = f"{self.name}, prediction"
         masked = field_names(model)
         parts = []
-        with self._evaluating(network):
+        with self._evaluating(network, scoring_of(arrays).draw):
             for batch in batches_of(arrays):
                 tensors = to_tensors(batch, needs, where=where, device=self.device, masked=masked)
                 outputs = infer(partial(model.predict, network, tensors))
@@ -221,10 +222,10 @@ class ValidatingReplica(ModelReplica):
         return {"clouds": clouds.cpu().numpy(), "array": cloud, "way": way, "copied": copied}
 
     @contextmanager
-    def _evaluating(self, network: torch.nn.Module) -> Iterator[None]:
+    def _evaluating(self, network: torch.nn.Module, draw: int = 0) -> Iterator[None]:
         with ExitStack() as stack:
             stack.enter_context(self._model_kernels())
-            stack.enter_context(seeded_rng(self._seed, self.device))
+            stack.enter_context(seeded_rng(self._seed ^ draw, self.device))
             stack.enter_context(Buffers(network).preserved())
             if network is self._network and not self._saved:
                 stack.enter_context(parameters_preserved(network))

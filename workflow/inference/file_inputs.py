@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,10 @@ from workflow.ingest.local.trained_chain import for_trained_model
 from workflow.ingest.local.unseen_data import read_simulations, source_config
 from workflow.protocols import Transform
 from workflow.types import Dropped, Frame, Sample
-from workflow.windows import Instant, ModelStep
+from workflow.windows import Instant, ModelStep, TimeWindows
+from workflow.windows.period import instant_of
+
+log = logging.getLogger(__name__)
 
 
 def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]) -> Sample:
@@ -37,8 +42,13 @@ def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]
     windows = pipeline.windows
     span = (windows.history - 1) * windows.stride + 1 if windows and windows.history else 0
     *_, series = read_simulations([path], chain, source_config(about), "file", contract=contract)
-    frames = [*deque(map(pipeline.admit, each_frame(series.iterations)), max(1, span))]
-    if windows and span:  # the latest output stands in for the unknown ones up to the target
+    frames = [
+        *deque(map(pipeline.admit, each_frame(series.iterations)), max(2, span) if span else 1)
+    ]
+    if windows and span:
+        _check_intervals(path, frames, windows, span)
+        frames = frames[-span:]
+        # The latest output stands in for the unknown ones up to the target.
         frames += frames[-1:] * windows.stride
         windows.step = ModelStep(tolerance=None).fixed(Instant(1, 0.0))
     made: Sample | Dropped | None = None
@@ -52,3 +62,26 @@ def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]
     if not isinstance(made, Sample):
         raise DataError(f"{path} gives no input: {made.reason if made else 'it has no output'}.")
     return made
+
+
+def _check_intervals(
+    path: Path, frames: Sequence[Frame | Dropped], windows: TimeWindows, span: int
+) -> None:
+    """Raise DataError unless the `span` input frames are at the model's time step.
+
+    A single input frame is valid at any interval, but the steps will not be those of its file.
+    """
+    step = windows.step
+    outputs = [frame for frame in frames if isinstance(frame, Frame) and not frame.box.index]
+    if step.known is None or len(outputs) < len(frames):
+        return
+    for earlier, later in pairwise(map(instant_of, outputs)):
+        interval = later.since(earlier)
+        if step.matches(interval):
+            continue
+        if span > 1:
+            raise DataError(f"{path}: {windows.step_mismatch(interval)}")
+        log.warning(
+            "%s has outputs %s apart, but the model keeps the time step of its training: %s.",
+            *(path, interval, step.known),
+        )
