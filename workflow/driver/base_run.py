@@ -22,6 +22,7 @@ from typing import Any
 
 from transforms.fields import autoregressive_stage
 from workflow.abilities.model_abilities import ModelAttributes
+from workflow.contract.extremes import by_channel
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.data_path import DataPath
@@ -38,7 +39,7 @@ from workflow.driver.source.departure import Departure
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.local.trained_chain import may_augment
+from workflow.ingest.local.trained_chain import may_augment, sample_spacing
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
@@ -62,12 +63,14 @@ from workflow.training.validation.fixed_set import FixedSet
 from workflow.training.validation.neighbours import ReplaySearch
 from workflow.training.validation.previews import predicted_fields
 from workflow.training.validation.validator import Validator
-from workflow.types import StreamState
+from workflow.types import Array, StreamState
 from workflow.utils.garbage import collection_paused, collections_spaced, existing_objects_frozen
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
 from workflow.utils.tracebacks import describe_error, is_explained, user_lines
 from workflow.utils.warning_spool import UNLISTED
+from workflow.windows.steps import TARGET
+from workflow.windows.trajectories import Spacing
 
 log = logging.getLogger(__name__)
 
@@ -310,7 +313,7 @@ class BaseRun(ABC):
         snapshots = not (self.inline or config.replay.memory_mb)  # of shards that copy samples
         self.feed = BatchScheduler(
             driver,
-            pacing=make_pacing(config),
+            pacing=make_pacing(config, inline=self.inline),
             normaliser=plan.normaliser,
             steady=plan.rules > 2,
             start=actors.shard,
@@ -342,6 +345,8 @@ class BaseRun(ABC):
         )
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
+        self.validator.rollouts.spacing = self._sample_spacing
+        self.validator.rollouts.extremes = self._extremes
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
 
@@ -361,6 +366,17 @@ class BaseRun(ABC):
         target = ModelAttributes(self.plan.model).target
         contract = self.ingest.in_flight.contract()
         return CellWeights.declared(contract, chain, target, placed=not may_augment(chain))
+
+    def _sample_spacing(self) -> Spacing:
+        in_flight = self.ingest.in_flight
+        windows = in_flight.ordered.windows if in_flight.ordered else None
+        augments = bool(self.config.replay.augment)
+        return sample_spacing(self.plan.chain, windows, in_flight.contract(), augments=augments)
+
+    def _extremes(self) -> Array | None:
+        in_flight = self.ingest.in_flight
+        known = in_flight.ordered.windows.extremes if in_flight.ordered else {}
+        return by_channel(known, in_flight.contract(), TARGET)
 
     def _fix_validation_samples(self) -> None:
         if self._fixed_set is not None:

@@ -186,6 +186,7 @@ class Conclusion:
             self._learners.initial_state,
             within_s=max(RESULT_TIMEOUT_S, patience_s),
             learners=self._learners,
+            best=self._checkpointer.best.weights() if self._checkpointer.best else None,
         )
         if self.losses and self._callbacks.can_run():
             self._callbacks.run(

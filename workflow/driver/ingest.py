@@ -75,7 +75,7 @@ def build_ingest(
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=_contract_check(plan),
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
-        backlog=_allows_backlog(config),
+        backlog=_allows_backlog(config, inline=inline),
         choice=BoxChoice.of(config, plan.chain),
     )
 
@@ -91,10 +91,10 @@ def _warn_of_skipping_readers(config: Config) -> None:
             )
 
 
-def _allows_backlog(config: Config) -> bool:
+def _allows_backlog(config: Config, *, inline: bool) -> bool:
     """Return whether neither the design nor the training rate depends on how many outputs wait."""
     is_steered = config.source.ensemble is not None and config.source.ensemble.is_steered
-    return not (is_steered or make_pacing(config).most)
+    return not (is_steered or make_pacing(config, inline=inline).most)
 
 
 def _count_actors(plan: Plan, source: Source, *, inline: bool) -> int:

@@ -23,6 +23,7 @@ from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.checks.study import check_study
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
+from workflow.driver.monitoring import remedy
 from workflow.driver.monitoring.telemetry import Telemetry, start_telemetry
 from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
@@ -232,6 +233,14 @@ class Run(BaseRun):
             self.peaks = conclusion.peaks
         if problem:
             self.fail(problem)
+        elif self.losses:
+            self._name_remedy()
+
+    def _name_remedy(self) -> None:
+        steps = self.training.steps
+        self.validator.remedy = remedy.likely_remedy(self.plan, self.validator, steps)
+        if self.validator.remedy:
+            self.journal.write(remedy.EVENT, step=steps, why=self.validator.remedy)
 
     def _check_model(self) -> None:
         """Warn if the model that is resumed, or that of `init_from`, is no longer the same."""

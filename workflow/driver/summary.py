@@ -95,6 +95,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     training_s = time.time() - first_at if first_at else 0.0
     producer_s = produced.get("wall_s", 0.0)
     stalled = produced["blocked_s"] / producer_s if producer_s else None
+    rollout = run.validator.rollouts.verdict if losses else None
     outlook = run.departure.outlook
     state = ingest.status.state if ingest else None
     return {
@@ -122,6 +123,8 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "validation": run.validator.facts(),
         "baselines": run.validator.baselines.latest,
         "other_scores": run.validator.baselines.others,
+        "rollout": rollout.to_stored() if rollout else None,
+        "remedy": run.validator.remedy,
         "forgetting": {
             **run.validator.matrix.as_dict(),
             "busy_fraction": run.validator.busy_s / training_s if training_s else None,
@@ -138,6 +141,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
             **produced["queue"],
         },
         "recording": [line for r in run.recorders.values() for line in r.summary()],
+        "steps_skipped": training.feed.pacing.skipped if training else 0,
         "steps_lost": training.lost if training else 0,
         "steps_redrawn": training.redrawn if training else 0,
         "updates_skipped": training.skipped if training else 0,

@@ -31,6 +31,7 @@ from workflow.aliases.saved_config import read_saved
 from workflow.errors import DataError
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
+from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import verdict
 from workflow.state.journal import Event, decode
 from workflow.state.journal_reader import EventBatches, EventSearch, require_journal_files
@@ -418,6 +419,10 @@ class RunData:
             errors = numbers(scores["baselines"])
             lines.append(f"  {verdict(scores['metric'], float(scores['value']), errors, None)}")
             lines += [f"  {sentence}" for sentence in weak_phases(scores)]
+            if rollout := RolloutVerdict.from_stored(summary["rollout"]):
+                lines += [f"  {sentence}" for sentence in rollout.sentences()]
+            if summary["remedy"]:
+                lines.append(f"  {summary['remedy']}")
         if self._tables.is_read:
             lines.append(f"  tables: {', '.join(self._tables.areas())}")
             if self.broken:

@@ -18,6 +18,7 @@ from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
 from workflow.monitor.wording import OUTCOMES, counted, frame_noun, intended_outcome
 from workflow.scoring.phases import PHASES
+from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
@@ -165,6 +166,8 @@ class RunStats:
         self.held_out = BoundedCurve()
         self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
         self.beaten: dict[str, bool] = {}  # metric -> whether a baseline is at least as good
+        self.rollout: dict[str, Any] | None = None  # the latest `RolloutVerdict`, as stored
+        self.remedy = ""
         self.ensemble = EnsembleProgress()
         self.warnings = WarningList()
         self.forgetting = ForgettingMatrix()
@@ -439,6 +442,17 @@ class RunStats:
         overall = verdict(metric, value, errors, number(event.get("floor")))
         self.baselines[metric] = " ".join([overall, *weak])[:-1]
 
+    def _rollout(self, event: Event) -> None:
+        verdict = RolloutVerdict.from_stored(event.get("verdict"))
+        self.rollout = verdict.to_stored() if verdict else None
+        self.remedy = ""
+
+    def _remedy(self, event: Event) -> None:
+        self.remedy = sanitise(event.get("why"), 500)
+
+    def rollout_verdict(self) -> RolloutVerdict | None:
+        return RolloutVerdict.from_stored(self.rollout)
+
     def _ensemble_member(self, event: Event) -> None:
         self.ensemble.add(event)
 
@@ -575,6 +589,8 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/simulation_wait": RunStats._simulation_wait,
     "run/bottleneck": RunStats._bottleneck,
     "validation/baselines": RunStats._baselines,
+    "validation/rollout": RunStats._rollout,
+    "validation/remedy": RunStats._remedy,
     "ensemble/member": RunStats._ensemble_member,
     WARNING: RunStats._warning,
     "dataset/step": RunStats._reduce_update,

@@ -140,6 +140,10 @@ class LiveView:
         yield "validation loss", _format_curve(first, tally.held_out.last)
         if tally.baselines:
             yield "baselines", ". ".join(tally.baselines.values())
+        if verdict := tally.rollout_verdict():
+            yield "rollouts", sanitise(" ".join(verdict.sentences()), 1000)
+        if tally.remedy:
+            yield "remedy", tally.remedy
         yield "forgetting", tally.forgetting_words()
         yield "learners", tally.learner_words("at the end" if state.over else "alive")
         if tally.suspects:

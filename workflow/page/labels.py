@@ -22,7 +22,7 @@ ABOUT = (
         name="rollout/error", title="Rollout error", unit="VRMSE", x="horizon",
         meaning="Error on validation samples when the model is fed its own output for this many "
         "steps. Persistence keeps predicting the last true state.",
-        nothing="Not measured. Set NextStep's validation_unroll.",
+        nothing="Not measured. It needs a model that predicts the next output.",
     ),
     ChartInfo(
         name="ensemble/members", title="Members", unit="simulations", counts=True,
@@ -202,6 +202,8 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
         "learning",
         "Validation metrics beside those of trivial models. Lower is better.",
     ),
+    "rollouts": ("learning", "The model is fed its own output, from held-out states."),
+    "remedy": ("learning", "The change that is most likely to improve the model."),
     "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
     "learners": ("learners", "Learners that are currently active."),

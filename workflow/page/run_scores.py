@@ -9,12 +9,14 @@ from pathlib import Path
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import step_of
+from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.state.journal import ROLLBACKS, number, run_file
 from workflow.state.journal_reader import EventSearch, events_reversed
 from workflow.state.liveness import read_summary
 
 HELD_OUT = "learner/heldout_loss"
 BASELINES = "validation/baselines"
+ROLLOUT = "validation/rollout"
 STEPS = ("reduce/update", "dataset/step")
 SEARCH_BYTES = 2**25  # a longer journal has snapshots, which are faster than a search
 
@@ -28,6 +30,8 @@ class RunScores:
     best_step: int | None = None
     last: float | None = None
     vrmse: float | None = None
+    useful_steps: int | None = None  # for which a rollout beats persistence
+    in_range: str | None = None
     sample_set: float | None = None
 
 
@@ -45,13 +49,17 @@ class ScoreReader:
         if file.stat().st_size <= SEARCH_BYTES:
             overview = RunOverview()
             search = EventSearch(file, file.stat().st_size)
-            for event in chain(*search.batches(HELD_OUT), *search.batches(BASELINES)):
-                overview.take(event)
+            for name in (HELD_OUT, BASELINES, ROLLOUT):
+                for event in chain(*search.batches(name)):
+                    overview.take(event)
         else:
             self._overview.read()
             overview = self._overview.overview
         best, best_step = self._best_checkpoint() or overview.lowest or (None, None)
+        verdict = overview.tally.rollout_verdict()
         return RunScores(
+            useful_steps=verdict.useful_steps if verdict else None,
+            in_range=_in_range(verdict) if verdict else None,
             steps=_steps_taken(file),
             best=best,
             best_step=best_step,
@@ -66,6 +74,12 @@ class ScoreReader:
         if isinstance(best, dict) and "criterion" not in best:
             return number(best.get("loss")), step_of(best)
         return None
+
+
+def _in_range(verdict: RolloutVerdict) -> str:
+    """Return text that begins with the number of steps, by which the page sorts it."""
+    ending = ", then diverges" if verdict.leaves_range else " or more"
+    return f"{verdict.steps_in_range}{ending}"
 
 
 def _steps_taken(file: Path) -> int:

@@ -32,6 +32,7 @@ SCORES = {
     "vrmse": "VRMSE",
     "set": "set",
 }
+OF_ROLLOUTS = {"useful_steps": "beats persistence for", "in_range": "steps in range"}
 LOSS_KEYS = ("learners.model.loss", "learners.model.use", "transforms.normaliser.use")
 OTHER_SETS = (
     "The runs have different validation sets, so only those with the same number under 'set' are "
@@ -163,9 +164,11 @@ class RunTable:
 
 def table_lines(table: JsonObject) -> Iterator[str]:
     """Format the result of `RunTable.read` as plain text."""
-    lines = [["run", "state", *SCORES.values(), "config"]]
+    has_rollouts = any(row.get("in_range") for row in table["rows"])
+    columns = SCORES | OF_ROLLOUTS if has_rollouts else SCORES
+    lines = [["run", "state", *columns.values(), "config"]]
     for row in table["rows"]:
-        scores = [_cell(row[name]) for name in SCORES]
+        scores = [_cell(row[name]) for name in columns]
         pairs = zip(table["keys"], row["values"], strict=True)
         config = " ".join(f"{key}={value}" for key, value in pairs if value)
         lines.append([row["name"], row["state"], *scores, config])
@@ -176,7 +179,7 @@ def table_lines(table: JsonObject) -> Iterator[str]:
     yield from (f"{row['name']}: {row['problem']}" for row in table["rows"] if row["problem"])
 
 
-def _cell(value: float | None) -> str:
+def _cell(value: float | str | None) -> str:
     return "-" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
 
 

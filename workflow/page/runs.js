@@ -1,7 +1,8 @@
 "use strict";
 // The table that compares runs, with its order, filter and choice of columns. Depends on page.js.
 
-const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"], ["VRMSE", "vrmse"], ["Validation set", "set"]];
+const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"], ["VRMSE", "vrmse"], ["Validation set", "set"], ["Beats persistence for", "useful_steps"], ["Steps in range", "in_range"]];
+const ROLLOUT_COLUMNS = 2; // the last ones, which only next-step models have
 const KEY_COLUMNS = 4; // config keys that are shown at first
 const OPERATORS = { "=": (d) => d === 0, "!=": (d) => d !== 0, "<": (d) => d < 0, "<=": (d) => d <= 0, ">": (d) => d > 0, ">=": (d) => d >= 0 };
 const collator = new Intl.Collator("en", { numeric: true });
@@ -55,6 +56,10 @@ function columnChoice(key) {
 function showColumns(place, shown) {
   document.querySelectorAll("#columns input").forEach((box, i) => { box.checked = shown[i]; });
   for (const { cells } of place.rows) shown.forEach((wanted, i) => { cells[COLUMNS.length + i].hidden = !wanted; });
+  const hasRollouts = shownRuns.rows.some((row) => row.in_range);
+  for (const { cells } of place.rows) {
+    for (let i = COLUMNS.length - ROLLOUT_COLUMNS; i < COLUMNS.length; i++) cells[i].hidden = !hasRollouts;
+  }
   setText(document.querySelector("#columns summary"), `Columns: ${shown.filter(Boolean).length} of ${shown.length} config keys that differ`);
   byId("columns").hidden = !shown.length;
 }

@@ -182,7 +182,9 @@ class PageState:
     def _alerts(self, summary: dict[str, Any] | None) -> list[str]:
         """Return the labels of the rows that report a problem."""
         tally = self.overview.tally
+        verdict = tally.rollout_verdict()
         problems = {
+            "rollouts": verdict is not None and verdict.fails,
             "baselines": any(tally.beaten.values()),
             "weights": tally.digests.differ is not None,
             "divergence": bool(describe_divergence(summary)),
@@ -412,7 +414,7 @@ class PageState:
             errors = enumerate(map(number, given if isinstance(given, list) else ()), 1)
             points = {float(n): y for n, y in errors if y is not None and math.isfinite(y)}
             chart.lines[curve] = list(points), list(points.values())
-        # Where persistence is undefined too, the truth has no valid cell.
+        # Where persistence is undefined too, there is no sample or it has no valid cell.
         if diverged := {*chart.lines["persistence"][0]} - {*chart.lines["model"][0]}:
             chart.caption += f", not finite from horizon {min(diverged):.0f}"
 

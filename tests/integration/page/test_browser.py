@@ -95,10 +95,10 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
     run = billow.run(config, out=tmp_path / "run", inline=True)
     preview = [e for e in read_journal(run.folder) if e["event"] == "learner/field"][-1]
     truth, prediction, _ = map(decode_thumbnail, preview["images"])
-    np.testing.assert_allclose(truth, field + int(preview["window"].split("/")[1]), atol=0.02)
+    np.testing.assert_allclose(truth, field + int(preview["label"].split("time ")[1]), atol=0.02)
     np.testing.assert_allclose(prediction, truth, atol=3)
     rollout = [e for e in read_journal(run.folder) if e["event"] == "validation/rollout"][-1]
-    assert np.divide(rollout["persistence"], [1, 2, 3]) == pytest.approx(
+    assert np.divide(rollout["persistence"][:3], [1, 2, 3]) == pytest.approx(
         rollout["persistence"][0], rel=1e-3
     )
     with page(run.folder) as url:
@@ -108,6 +108,7 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         open_unfolded(tab, url)
         tab.wait_for_selector("#run canvas, #run .constants:not(:empty)")
         tab.wait_for_selector("#physics", state="hidden")
+        assert "beats persistence for" in tab.inner_text("#learning")
         tab.locator("#learning .constants", has_text="Learning rate: 0.03").wait_for()
         assert tab.locator("figure:visible", has_text="Learning rate").count() == 0
         assert tab.locator("figure h3").first.inner_text() == "Loss"

@@ -69,6 +69,7 @@ def test_the_driver_sends_raw_samples_in_few_calls(count):
         model=SimpleNamespace(inputs=("input",), target="target"),
         fields={"target": ["u"]},
         history=1,
+        frames=1,
     )
     box = Box(index=0, offset=(0, 0), extent=(4, 4))
     for i in range(WINDOWS):
@@ -77,7 +78,7 @@ def test_the_driver_sends_raw_samples_in_few_calls(count):
     for step in range(60):
         validator.watch(InlineExecutor(), learners, step, {})
     assert (learners.listed, normaliser.calls) == (1, 0)
-    assert len(learners.calls) == min(count, WINDOWS) + 3  # baselines, preview and rollout
+    assert len(learners.calls) == min(count, WINDOWS) + 2  # baselines and rollouts
 
     for method, request, take in reversed(learners.calls):
         assert isinstance(request, Deferred)

@@ -27,6 +27,7 @@ from workflow.monitor.wording import (
     intended_outcome,
     outcome_counts,
 )
+from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import as_int, run_file
@@ -91,6 +92,9 @@ def _training(summary: Summary) -> Rows:
             text += f"; scheme {summary['scheme']}"
     if bottleneck := summary.get("bottleneck"):
         text += f"; bottleneck: {bottleneck['stage']}"
+    if skipped := summary.get("steps_skipped"):
+        text += f"\nreplay.stall_budget skipped {counted(skipped, 'step')}"
+        text += "; to make up for that, raise limits.steps_after_end"
     yield "training", text
     wait = spelled(describe_wait(summary.get("simulation_wait")))
     outlook = describe_outlook(summary.get("simulation_outlook"))
@@ -116,6 +120,10 @@ def _validation(summary: Summary) -> Rows:
         if scores["metric"].endswith("]"):  # such as "W1 of particles[0]"
             text += f"\n{explain_metric(scores['metric'])}"
         yield "baselines", "\n".join([text, *weak_phases(scores)])
+    if rollout := RolloutVerdict.from_stored(summary.get("rollout")):
+        yield "rollouts", "\n".join(rollout.sentences())
+    if remedy := summary.get("remedy"):
+        yield "remedy", remedy
     if best := summary.get("best"):
         criterion = best.get("criterion", "loss")
         text = f"step {best['step']}, {criterion} {float(best['loss']):.4g}"

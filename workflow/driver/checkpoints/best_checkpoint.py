@@ -25,7 +25,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.checkpoint import BEST, REGULAR_BEST, checkpoint_path, read_checkpoint
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.callbacks import CallbackScheduler
-from workflow.training.validation.validator import EVALUATE, Validator
+from workflow.training.validation.validator import EVALUATE, BestWeights, Validator
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -89,6 +89,12 @@ class BestCheckpoint:
             except CheckpointError as e:
                 log.warning("The search for the best checkpoint starts again: %s", e)
                 self.ranking = None
+
+    def weights(self) -> BestWeights | None:
+        """Return those of the best checkpoint, if there is one."""
+        if self.ranking is None or self._state is None:
+            return None
+        return BestWeights(self.ranking.step, self._state, self._moments)
 
     def is_new(self, step: int) -> bool:
         """Return whether the weights of a step have yet to be compared."""

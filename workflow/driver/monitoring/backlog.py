@@ -63,7 +63,8 @@ class BacklogMeter:
         # The readers of an ensemble may be busy because they compute its members.
         behind_s = self.behind_s if source.ensemble is None else self.full_s
         is_of_training = self.full_s >= behind_s / 2
-        if is_of_training and self._config.replay.stall_budget is None:
+        takes_budget = not (self._inline and source.ensemble)
+        if is_of_training and takes_budget and self._config.replay.stall_budget is None:
             cause = "training"
         elif self._inline:
             cause = "inline"

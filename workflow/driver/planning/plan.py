@@ -36,6 +36,7 @@ from workflow.driver.planning.chain_defaults import (
     with_source_defaults,
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained
+from workflow.driver.planning.recipe import with_learning_rate
 from workflow.driver.planning.rules import RULES, accepts_count, build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length
 from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
@@ -290,6 +291,7 @@ def _plan(config: Config) -> Plan:
     _warn_of_unused_micro_batches(config, gradients)
     estimate = partial(estimate_length, config, chain, schema)
     config, length, auto_steps = with_schedule_length(config, estimate)
+    config = with_learning_rate(config, model)
     optimizer = _optimizer(config, gradients)
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))

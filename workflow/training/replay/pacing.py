@@ -129,6 +129,15 @@ class Pacing:
         """The total number of training steps due so far."""
         return self.steps_for(self.samples, after_end=self.after_end)
 
+    @property
+    def skipped(self) -> int:
+        """The steps that the samples so far allowed, but for which the stall budget had no time."""
+        if self.budget is None or self._start is None:
+            return 0
+        optional = (self.samples - self._start) * (self.most - self.batches_per_sample) / self.parts
+        pending = 0.0 if self.has_ended else self._spare
+        return max(0, int(optional - self._more - pending))
+
     def steps_for(self, samples: int, *, after_end: int) -> int:
         """Return the steps due for a number of samples, including all steps that were granted."""
         if self._start is None:
@@ -137,13 +146,15 @@ class Pacing:
         return int(new * self.batches_per_sample / self.parts) + self.extra + after_end + self._more
 
 
-def make_pacing(config: Config) -> Pacing:
-    """Create the pacing for a config."""
+def make_pacing(config: Config, *, inline: bool = False) -> Pacing:
+    """Create the pacing for a config. The members of an `inline` run exist only to feed it."""
     replay = config.replay
     asked = config.replay.batches_per_sample
     least, most = (asked.min, asked.max) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
     budget = None
-    if replay.stall_budget is not None and config.source.simulation_can_wait:
+    is_inline_ensemble = inline and config.source.ensemble is not None
+    can_wait = config.source.simulation_can_wait and not is_inline_ensemble
+    if replay.stall_budget is not None and can_wait:
         budget = StallBudget(replay.stall_budget, queue=config.transforms.prefetch)
         least, most = (least, most) if most else (0.0, least)
     return Pacing(

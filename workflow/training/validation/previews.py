@@ -78,19 +78,28 @@ class FieldPreview(Deferred):
         predicted = method(self.normalisation.gather([self.sample], self.history))
         raw = single_step(self.sample, self.history)
         events: list[Mapping[str, Any]] = []
-        for name, records in self.fields.items():
+        for name in self.fields:
             if name not in predicted or name not in raw:
                 continue
             try:
                 output = self.normalisation.denormalise(name, predicted[name])[0]
-                truth, output = _fill_invalid_cells(np.asarray(raw[name]), output)
-                pictures = field_previews(truth, output, records=records)
             except (ValueError, DataError) as e:  # such as a mean and a variance per channel
                 return Pictures(events, problem=f"'{name}': {e}")
-            events += [
-                {"window": self.window, "label": self.label, **picture} for picture in pictures
-            ]
+            pictures = self.draw(name, np.asarray(raw[name]), output)
+            events += pictures.events
+            if pictures.problem:
+                return Pictures(events, pictures.problem)
         return Pictures(events)
+
+    def draw(self, name: str, truth: Array, output: Array) -> Pictures:
+        """Compare two fields of an array, in physical units."""
+        try:
+            pictures = field_previews(
+                *_fill_invalid_cells(truth, output), records=self.fields[name]
+            )
+        except ValueError as e:
+            return Pictures(problem=f"'{name}': {e}")
+        return Pictures([{"window": self.window, "label": self.label, **one} for one in pictures])
 
 
 def _fill_invalid_cells(truth: Array, output: Array) -> tuple[Array, Array]:
@@ -193,9 +202,10 @@ class Previews:
         if not self._fields:
             mapped = _mapped_samples(windows.samples()) if self._has_clouds else ()
             return ParticlePreview(window.name, samples, normalisation, windows.history, mapped)
-        label = str(Origin.of(chosen[0]))
+        latest = max(chosen, key=lambda sample: sample.iteration)
+        label = str(Origin.of(latest))
         return FieldPreview(
-            window.name, samples[0], normalisation, windows.history, self._fields, label
+            window.name, latest.arrays, normalisation, windows.history, self._fields, label
         )
 
     def record(self, step: int, pictures: Pictures) -> None:

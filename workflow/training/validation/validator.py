@@ -10,9 +10,8 @@ import logging
 import math
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -20,6 +19,8 @@ from workflow.abilities.model_abilities import DividesWindows, supports
 from workflow.abilities.ragged import collates
 from workflow.abilities.transform_abilities import HasScale
 from workflow.config.schema import ValidationConfig
+from workflow.plugins import parameters_of
+from workflow.process.recipes import Deferred
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import (
     RESULT_TIMEOUT_S,
@@ -33,10 +34,11 @@ from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.membership.learner_group import LearnerGroup
-from workflow.training.validation import rollouts
 from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.training.validation.previews import Previews
+from workflow.training.validation.previews import FieldPreview, Pictures, Previews
+from workflow.training.validation.rollout_monitor import RolloutMonitor
+from workflow.training.validation.rollouts import RolloutResult, TimeLimit
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
 from workflow.types import Array, Sample
 from workflow.utils.prefixes import under
@@ -49,6 +51,14 @@ UNIT_MOMENTS = "units/"  # prefix in the state
 DRIFT = 0.1  # see `ScoreScale.drift`; losses in units that differ by more are not comparable
 
 log = logging.getLogger(__name__)
+
+
+class BestWeights(NamedTuple):
+    """Those of the best checkpoint, with their statistics."""
+
+    step: int
+    state: Mapping[str, Array]
+    moments: Mapping[str, Array]
 
 
 class Validator:
@@ -70,6 +80,8 @@ class Validator:
     Attributes:
         windows: The validation samples.
         baselines: Compares the model with its baselines.
+        rollouts: Judges the rollouts of a next-step model.
+        remedy: The likely one, if the final model loses.
         spans: The times of the source's simulations.
         matrix: The loss on each window after each pass.
         trained: Recognises the training samples.
@@ -112,6 +124,11 @@ class Validator:
             learner = None
         self._previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames)
+        self.rollouts = RolloutMonitor(model, journal, history)
+        self._rolls_out = frames > 0 and TARGET in (fields or ())
+        predict = getattr(learner, "predict", None)
+        self._takes_state = predict is not None and "state" in (parameters_of(predict) or ())
+        self.remedy = ""
         self.spans = self.baselines.spans
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0
@@ -165,20 +182,16 @@ class Validator:
     ) -> None:
         """Ask one learner for the baselines, previews and rollout that are due."""
         normalisation = self.normalisation(moments)
-
-        def send(method: str, request: object, record: Callable[[int, Any], None]) -> None:
-            learners.validate(node, method, executor.keep(request), take=partial(record, step))
-
         if self.baselines.due():
             comparison = self.baselines.request(self.windows, normalisation)
             if comparison is not None:
-                send(comparison.method, comparison, self.baselines.recorder(comparison))
+                take = partial(self.baselines.recorder(comparison), step)
+                learners.validate(node, comparison.method, executor.keep(comparison), take=take)
         if self._previews.due():
-            preview = self._previews.request(self.windows, normalisation)
-            send(self._previews.method, preview, self._previews.record)
-            rollout = self._rollout_request(normalisation)
-            if rollout is not None:
-                send("predict", rollout, self._record_rollout)
+            preview = self._preview_request(normalisation, self.rollouts.periodic_limit())
+            method = self._previews.method
+            record = partial(self._record_preview, step)
+            learners.validate(node, method, executor.keep(preview), kind="preview", take=record)
 
     def can_validate(self, moments: Mapping[str, Array]) -> bool:
         """Return whether there are samples, and the statistics to normalise them with."""
@@ -232,6 +245,7 @@ class Validator:
         *,
         within_s: float = RESULT_TIMEOUT_S,
         learners: LearnerGroup | None = None,
+        best: BestWeights | None = None,
     ) -> dict[str, Terms]:
         """Validate the final weights on one learner, and wait for the results.
 
@@ -243,6 +257,7 @@ class Validator:
             first: A reference to the state before the first step.
             within_s: The time limit.
             learners: If given, this group decides on the learner's errors, which are not raised.
+            best: The weights to roll out instead, because they are the ones to be exported.
 
         Returns:
             The losses of the "first" and the "last" weights on all samples, or {} if the learner
@@ -258,15 +273,20 @@ class Validator:
             "first": call(EVALUATE, all_samples, first),
             "last": call(EVALUATE, all_samples),
         }
-        if self._previews.method:
-            preview = self._previews.request(self.windows, normalisation)
-            calls["preview"] = call(self._previews.method, executor.keep(preview))
-        rollout = self._rollout_request(normalisation)
-        if rollout is not None:
-            calls["rollout"] = call("predict", executor.keep(rollout))
         comparison = self.baselines.request(self.windows, normalisation, complete=True)
         if comparison is not None:
             calls["scores"] = call(comparison.method, executor.keep(comparison))
+        if best is not None and not (best.step != step and self._rolls_out and self._takes_state):
+            best = None
+        if self._previews.method:
+            limit = self.rollouts.final_limit(within_s / 4)
+            preview = self._preview_request(
+                self.normalisation(best.moments if best else moments), limit
+            )
+            state = [executor.keep(best.state)] if best else []
+            if learners is not None:  # it takes longer than any earlier call
+                call = partial(call, kind="final preview")
+            calls["preview"] = call(self._previews.method, executor.keep(preview), *state)
         try:
             results = gather_results(executor, calls, within_s=within_s)
         except Exception:  # `validate` has registered the call, so its handler gets the error too
@@ -278,9 +298,9 @@ class Validator:
         if "pass" in results:
             self._recorder(step, moments)(results["pass"], results["last"])
         self.baselines.conclude(step, comparison, results.get("scores"))
+        self.rollouts.verdict = None  # that of earlier weights
         if "preview" in results:
-            self._previews.record(step, results["preview"])
-        self._record_rollout(step, results.get("rollout"))
+            self._record_preview(step, results["preview"], best.step if best else None)
         self._scored = results["last"].count
         return {"first": results["first"].mean(), "last": results["last"].mean()}
 
@@ -295,16 +315,21 @@ class Validator:
             "units_moved": self._units > 0,
         }
 
-    def _rollout_request(self, normalisation: Normalisation) -> rollouts.RolloutRequest | None:
-        if self._previews.method != "predict":
-            return None
+    def _preview_request(self, normalisation: Normalisation, limit: TimeLimit) -> Deferred:
+        """Return the request for pictures. Those of a next-step model come with its rollouts."""
+        preview = self._previews.request(self.windows, normalisation)
+        if not (self._rolls_out and isinstance(preview, FieldPreview)):
+            return preview
         weights = self.baselines.weights()
-        samples = self.windows.samples()
-        return rollouts.make_rollout(samples, normalisation, self.windows.history, weights)
+        return self.rollouts.request(self.windows.samples(), preview, weights, limit)
 
-    def _record_rollout(self, step: int, errors: rollouts.RolloutErrors | None) -> None:
-        if errors is not None:
-            self._journal.write(rollouts.EVENT, step=step, **asdict(errors))
+    def _record_preview(
+        self, step: int, result: Pictures | RolloutResult, best_step: int | None = None
+    ) -> None:
+        if isinstance(result, RolloutResult):
+            self.rollouts.record(step, result, best_step)
+            result = result.pictures
+        self._previews.record(step, result)
 
     def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[..., None]:
         """Check the samples of a pass that starts now, and return what journals its result."""

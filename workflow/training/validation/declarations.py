@@ -1,0 +1,82 @@
+"""Hold a model's periodic axes and conserved channels against the validation samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from workflow.scoring.domain import Change, axis_name, find_conservation, find_periodicity
+
+PERIODIC = "learners.model.network.periodic"
+CONSERVED = "learners.model.conserved"
+OF_PARTS = "A patch, a tile or one rank's box is neither periodic nor closed."
+MIN_EDGE_CELLS = 4  # in all samples; with fewer, a shock at the edge would look like a wall
+
+
+@dataclass(frozen=True)
+class DomainReport:
+    """What the data says about the declarations.
+
+    Attributes:
+        contradictions: A warning by setting.
+        unused: The overrides that would declare what else the data shows.
+    """
+
+    contradictions: Mapping[str, str] = field(default_factory=dict)
+    unused: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Declarations:
+    """`UNet.periodic` and `Supervised.conserved`; None if the model has no such setting."""
+
+    periodic: bool | Sequence[bool] | None = None
+    conserved: Sequence[int] | None = None
+
+    def compare(self, changes: Sequence[Change]) -> DomainReport:
+        """Judge both settings."""
+        changes = [change for change in changes if change[0].shape == changes[0][0].shape]
+        axes, channels = self._of_axes(changes), self._of_channels(changes)
+        contradictions = {**axes.contradictions, **channels.contradictions}
+        return DomainReport(contradictions, [*axes.unused, *channels.unused])
+
+    def _of_axes(self, changes: Sequence[Change]) -> DomainReport:
+        frames = [later for _, later in changes]
+        grid = frames[0].shape[1:]
+        if self.periodic is None or len(frames) * np.prod(grid) < MIN_EDGE_CELLS * max(grid):
+            return DomainReport()
+        declared = np.resize(self.periodic, len(grid)).tolist()
+        shown = []
+        for axis, wraps in enumerate(declared):
+            finding = find_periodicity(frames, axis)
+            if wraps and finding.holds is False:
+                warning = (
+                    f"{PERIODIC}: the samples are not periodic along {axis_name(axis, len(grid))}: "
+                    f"{finding.evidence}. Set it to false for that axis. {OF_PARTS}"
+                )
+                return DomainReport({PERIODIC: warning})
+            shown.append(bool(wraps or finding.holds))
+        return DomainReport(unused=[] if shown == declared else [_override(PERIODIC, shown)])
+
+    def _of_channels(self, changes: Sequence[Change]) -> DomainReport:
+        if self.conserved is None:
+            return DomainReport()
+        shown = []
+        for channel in range(len(changes[0][0])):
+            finding = find_conservation(changes, channel)
+            if channel in self.conserved and finding.holds is False:
+                warning = (
+                    f"{CONSERVED}: the samples do not keep the integral of channel {channel}: "
+                    f"{finding.evidence}. Remove it from the list. {OF_PARTS}"
+                )
+                return DomainReport({CONSERVED: warning})
+            if channel in self.conserved or finding.holds:
+                shown.append(channel)
+        is_complete = {*shown} == {*self.conserved}
+        return DomainReport(unused=[] if is_complete else [_override(CONSERVED, shown)])
+
+
+def _override(key: str, values: Sequence[int]) -> str:
+    return f"{key}=[{','.join(map(str, values)).lower()}]"
