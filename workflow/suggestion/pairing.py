@@ -10,6 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.driver.planning.recipe import UNROLL
+from workflow.ingest.sample_count import Counts
 from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.times import DAY_S
 from workflow.suggestion.inventory import Inventory
@@ -18,12 +20,13 @@ from workflow.types import Array
 from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant, own_iteration
 
 NEXT_STEP = "transforms.fields:NextStep"
-UNROLL, OUTPUTS_PER_STEP = 4, 25  # a short series has too few windows of several steps
+MIN_WINDOWS = 2  # that unrolling must leave of a finished source
+FEW_OUTPUTS = 25  # too few to judge by, if more are to come
 MONTHS = 0.12  # the tolerance within which 28 and 31 days are one model step
 DRIFT = 1e-3  # a solver whose step changes by more than this fraction adapts it
 MAX_TOLERANCE = 0.45  # a missing output doubles an interval, which 0.5 would accept
 MARGIN = 1.2  # for the outputs that are yet to come
-LEAST_SHARE = 0.7  # of the samples, that unrolling or a fixed interval must leave
+LEAST_SHARE = 0.7  # of the samples, that unrolled windows must cover or a fixed interval leave
 
 
 def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool) -> dict[str, Any]:
@@ -34,7 +37,7 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
     stamps = source.stamps_with(records)
 
     def samples(settings: dict[str, Any]) -> int:
-        return count_windows({"use": NEXT_STEP, "records": ["u"], **settings}, stamps).training
+        return _count(settings, stamps).training
 
     settings = _step_settings(source, stamps)
     single = samples(settings)
@@ -44,16 +47,38 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
             settings, single = {"tolerance": ANY_INTERVAL}, widest
     if not unroll:
         return settings
-    lengths = Counter(stamp.member and stamp.member.index for stamp in stamps)
-    longest = max(lengths.values(), default=0) // OUTPUTS_PER_STEP
-    if not source.recording.finished:
-        if not longest:  # too few to judge by
-            return settings | {"unroll": UNROLL}
-        longest = UNROLL
-    for steps in range(min(UNROLL, longest), 1, -1):
-        if samples(settings | {"unroll": steps}) >= LEAST_SHARE * single:
-            return settings | {"unroll": steps}
+    if not source.recording.finished and len(stamps) < FEW_OUTPUTS:
+        return settings | {"unroll": UNROLL}
+    is_validated = _count(settings, stamps).validation > 0
+    for steps in range(UNROLL, 1, -1):
+        unrolled = settings | {"unroll": steps}
+        counts = _count(unrolled, stamps, validation_period(source, records, unrolled))
+        is_covered = counts.training >= max(MIN_WINDOWS, LEAST_SHARE * single / steps)
+        if is_covered and (counts.validation or not is_validated):
+            return unrolled
     return settings
+
+
+def validation_period(
+    source: Inventory, records: Sequence[str], settings: dict[str, Any]
+) -> int | None:
+    """Return a `validation.every` for a source that ends before the default holds an output out."""
+    stamps = source.stamps_with(records)
+    is_one_series = source.recording.finished and not any(stamp.member for stamp in stamps)
+    if "unroll" not in settings or not is_one_series or _count(settings, stamps).validation:
+        return None
+    every = 2 * len(stamps) - 1  # the middle one is held out, which is the last of these
+    return every if len(stamps) < FEW_OUTPUTS else None
+
+
+def count_samples(source: Inventory, records: Sequence[str], settings: dict[str, Any]) -> int:
+    """Return the training samples that `pairing_settings` make of the source."""
+    every = validation_period(source, records, settings)
+    return _count(settings, source.stamps_with(records), every).training
+
+
+def _count(settings: dict[str, Any], stamps: Sequence[Stamp], every: int | None = None) -> Counts:
+    return count_windows({"use": NEXT_STEP, "records": ["u"], **settings}, stamps, every)
 
 
 def takes_interval(settings: dict[str, Any]) -> bool:

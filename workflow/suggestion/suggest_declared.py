@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from typing import Any
 
+from workflow.driver.planning.recipe import AUTO, UNROLL
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.suggestion.array_ledger import Proposal
+from workflow.suggestion.domain_settings import DomainSettings, domain_settings
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import flow
-from workflow.suggestion.pairing import UNROLL, pairing_settings, takes_interval
+from workflow.suggestion.pairing import pairing_settings, takes_interval
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
+    ASSEMBLE,
     BEFORE_MODEL,
-    GRAPH_LR,
+    NOISY_STEPS,
     STEPS,
-    UNET_LR,
+    patch_size,
     replay_settings,
+    with_rollouts,
 )
 from workflow.windows.period import INTERVAL
 from workflow.windows.steps import PRESCRIBED
@@ -36,7 +40,8 @@ transforms:
 MODEL = """\
     inputs: {inputs}
     network: {network}
-    predict_change: {predict_change}
+{domain}    predict_change: {predict_change}
+{rollouts}\
 """
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
 MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
@@ -93,8 +98,11 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     batch_size = min(8, max(2, len(source.recording.iterations) // 4))
     has_seeds = _count_edges(source, mesh) * batch_size > MAX_EDGES
     fits = _count_edges(source, mesh) * batch_size * UNROLL <= MAX_EDGES
-    unroll = fits and f"{mesh}/position" not in seen.changed
-    chain[0] |= {"history": 0} if steady else pairing_settings(source, predicted, unroll=unroll)
+    obstacle = "" if fits else "the mesh is too large"
+    if f"{mesh}/position" in seen.changed:
+        obstacle = "the mesh moves"
+    pairing = {"history": 0} if steady else pairing_settings(source, predicted, unroll=not obstacle)
+    chain[0] |= pairing
     if takes_interval(chain[0]):
         varying.append(INTERVAL)
     if varying:
@@ -106,27 +114,38 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     if extra := seen.channels([*given, *prescribed]) + len(varying):
         network["extra_channels"] = extra
     grid: list[int] = []
+    domain = DomainSettings()
     if mesh is None:
         shapes = {seen.shapes[name][0] for name in (*predicted, *given)}
         grid = [min(cells) for cells in zip(*shapes, strict=True)]
-        chain = _on_grid(chain, grid, staggered=len(shapes) > 1)
+        first = _on_grid(grid, staggered=len(shapes) > 1)
+        chain = first + chain
+        shape = (seen.channels(predicted), *grid)
+        domain = domain_settings(
+            source, first, predicted, shape=shape, patch=patch_size(grid), steady=steady
+        )
         network |= {"use": "learners.unet:UNet", "dimensions": len(shapes.pop())}
+        network |= domain.of_network()
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
         chain[0] |= {"prescribed": prescribed} if prescribed else {}
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
+    settings = replay_settings(grid, seen.channels(predicted), batch_size) | {"rollouts": ""}
+    settings |= LARGE if has_seeds else {}
+    if not steady:
+        settings = with_rollouts(settings, source, predicted, pairing, obstacle)
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
-        **replay_settings(grid, seen.channels(predicted), batch_size)
-        | (LARGE if has_seeds else {}),
+        **settings,
+        domain=domain.model_lines(),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         predict_change=flow(not steady),
-        lr=UNET_LR if mesh is None else GRAPH_LR,
-        after_end=STEPS,
+        lr=AUTO,
+        after_end=STEPS if steady else NOISY_STEPS,
     )
     return Proposal(text)
 
@@ -156,8 +175,12 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
         chain.append({"use": "transforms.fields:Parameters", "names": results, "name": "target"})
         network["pooled"] = True
     has_seeds = fields and 2 * _count_edges(source, mesh) > MAX_EDGES
+    domain = DomainSettings()
     if mesh is None:
-        network |= {"use": "learners.unet:UNet", "dimensions": len(seen.shapes[fields[0]][0])}
+        grid = seen.shapes[fields[0]][0]
+        shape = (seen.channels(fields), *grid)
+        domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, patch=grid, steady=True)
+        network |= {"use": "learners.unet:UNet", "dimensions": len(grid), **domain.of_network()}
     else:
         graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
         chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
@@ -169,16 +192,18 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
         **replay_settings([], 0, 2) | (LARGE if has_seeds else {}),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
+        domain=domain.model_lines(),
         predict_change=flow(False),
-        lr=UNET_LR if mesh is None else GRAPH_LR,
+        rollouts="",
+        lr=AUTO,
         after_end=5 * STEPS,
     )
     return Proposal(text, dict.fromkeys(results, "a result, but the model predicts the fields"))
 
 
-def _on_grid(stages: list[Stage], grid: list[int], *, staggered: bool) -> list[Stage]:
-    """Add the stages that give all fields one grid."""
-    chain: list[Stage] = [{"use": "transforms.fields:Assemble"}]
+def _on_grid(grid: list[int], *, staggered: bool) -> list[Stage]:
+    """Return the stages that give all fields one grid."""
+    chain: list[Stage] = [ASSEMBLE]
     if staggered:
         chain.append({"use": "transforms.fields:Crop", "region": [[0, cells] for cells in grid]})
-    return chain + stages
+    return chain

@@ -11,27 +11,37 @@ from typing import Any
 from transforms.meshes import stack
 from workflow import streams
 from workflow.config.schema import ReplayConfig
+from workflow.driver.planning.recipe import AUTO, RELATIVE_NOISE
 from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
 from workflow.suggestion.array_ledger import Proposal
+from workflow.suggestion.domain_settings import domain_settings
 from workflow.suggestion.inventory import Inventory, readable_iterations
 from workflow.suggestion.layouts.text import flow
-from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.suggestion.pairing import (
+    count_samples,
+    pairing_settings,
+    takes_interval,
+    validation_period,
+)
 from workflow.types import Frame
 from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
+NOISY_STEPS = 400  # the same with input noise, which slows the learning
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 BATCHES = 4  # per sample
 COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
 REPLAY_BYTES = 2**32  # that the whole outputs in the reservoir may take
 MIN_RESERVOIR = 8
-UNET_LR, GRAPH_LR = 0.08, 0.03  # at the first step
+ASSEMBLE = {"use": "transforms.fields:Assemble"}
+NOISE = f"    relative_noise: {RELATIVE_NOISE}       # teaches the model to damp its own errors\n"
+NO_UNROLLING = "    # Check: NextStep has no unroll, because {}. Rollouts may be less stable.\n"
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
-validation: {{keep_best: true{validation}}}
+validation: {{keep_best: true{validation}}}{why_every}
 
 replay:
   batch_size: {batch_size}
@@ -72,7 +82,8 @@ transforms:                 # meshes in this source: {meshes}
 PARAMETERS = '\n    - {{use: "transforms.fields:Parameters", names: {}, append_to: input}}'
 MODEL = """\
     network: {{use: "learners.unet:UNet", channels: {channels}, dimensions: {dimensions}{extra}}}
-    predict_change: true
+{domain}    predict_change: true
+{rollouts}\
 """
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
 
@@ -95,9 +106,15 @@ def suggest_field_config(source: Inventory) -> Proposal:
             f"{source.path} has no particles and only one output of its meshes. Predicting the "
             "next output needs at least two."
         )
-    options = {"given": [*static], **pairing_settings(source, [*channels], unroll=True)}
+    records, count = [*channels], sum(channels.values())
+    pairing = pairing_settings(source, records, unroll=True)
+    options = {"given": [*static], **pairing}
+    shape = (count, *grid)
+    domain = domain_settings(source, [ASSEMBLE], records, shape=shape, patch=patch_size(grid))
+    replay = replay_settings(grid, count, min(8, max(2, len(numbers) // 2)))
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(options)
     extra = sum(static.values()) + len(parameters)
+    network = ({"extra_channels": extra} if extra else {}) | domain.of_network()
     text = TEMPLATE.format(
         contact=json.dumps(str(source.path).replace("$", "$$"), ensure_ascii=False),
         follow=json.dumps(not source.recording.finished),
@@ -106,13 +123,14 @@ def suggest_field_config(source: Inventory) -> Proposal:
         options="".join(
             f", {key}: {json.dumps(v, ensure_ascii=False)}" for key, v in options.items() if v
         ),
-        extra=f", extra_channels: {extra}" if extra else "",
+        extra="".join(f", {key}: {flow(value)}" for key, value in network.items()),
+        domain=domain.model_lines(),
         parameters=PARAMETERS.format(flow(parameters)) if parameters else "",
-        **replay_settings(grid, sum(channels.values()), min(8, max(2, len(numbers) // 2))),
-        channels=sum(channels.values()),
+        **with_rollouts(replay, source, records, pairing),
+        channels=count,
         dimensions=len(grid),
-        lr=UNET_LR,
-        after_end=STEPS,
+        lr=AUTO,
+        after_end=NOISY_STEPS,
     )
     reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
     return Proposal(text, reasons | dict.fromkeys(source.species, "the species is empty"))
@@ -127,13 +145,50 @@ def _why_unused(source: Inventory, mesh: str, predicted: Sequence[str]) -> str:
     return f"not on the grid of {predicted[0]}"
 
 
+def with_rollouts(
+    replay: dict[str, Any],
+    source: Inventory,
+    records: Sequence[str],
+    pairing: dict[str, Any],
+    obstacle: str = "",
+) -> dict[str, Any]:
+    """Fit `replay_settings` to the time windows, and add the model's lines on "rollouts".
+
+    Args:
+        obstacle: What rules out unrolling, if it is not the length of the source.
+    """
+    if "unroll" not in pairing:
+        why = obstacle or "too few outputs follow each other"
+        return replay | {"rollouts": NOISE + NO_UNROLLING.format(why)}
+    settings = replay | {"rollouts": NOISE}
+    if every := validation_period(source, records, pairing):
+        settings["validation"] += f", every: {every}"
+        settings["why_every"] = "   # `every` suits this short sample; remove it for more data"
+    if not source.recording.finished:
+        return settings
+    samples = count_samples(source, records, pairing)
+    settings["batch_size"] = min(replay["batch_size"], 2 * samples)  # half a batch starts training
+    if any(stamp.member for stamp, _ in source.stamps):  # short members have far fewer windows
+        single = count_samples(source, records, pairing | {"unroll": 1})
+        settings["batches"] = round(replay["batches"] * single / samples)
+    return settings
+
+
+def patch_size(grid: Sequence[int]) -> list[int]:
+    """Return the cells of a training sample along each axis."""
+    if math.prod(grid) <= MAX_CELLS:
+        return [*grid]
+    return [min(length, round(MAX_CELLS ** (1 / len(grid)))) for length in grid]
+
+
 def replay_settings(grid: Sequence[int], channels: int, batch_size: int) -> dict[str, Any]:
     """Return the values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
-    settings = {"batch_size": batch_size, "batches": BATCHES, "patches": "", "validation": ""}
+    settings: dict[str, Any] = {"batch_size": batch_size, "batches": BATCHES}
+    settings |= dict.fromkeys(("patches", "validation", "why_every"), "")
     cells = math.prod(grid)
     if cells <= MAX_CELLS:
         return settings
-    size = [min(length, round(MAX_CELLS ** (1 / len(grid)))) for length in grid]
+    size = patch_size(grid)
     patches = math.ceil(COVERINGS * cells / math.prod(size))
     lines = [f'augment: [{{use: "transforms.fields:Patch", size: {size}}}]   # anew at each use']
     if (outputs := REPLAY_BYTES // (4 * channels * cells)) < ReplayConfig().reservoir:

@@ -22,10 +22,12 @@ from workflow.types import DropKind, Dropped
 FEW = 8  # outputs whose values are tried, if they give a sample
 
 
-def count_windows(next_step: Mapping[str, Any], stamps: Sequence[Stamp]) -> Counts:
+def count_windows(
+    next_step: Mapping[str, Any], stamps: Sequence[Stamp], every: int | None = None
+) -> Counts:
     """Return what a `NextStep` makes of outputs that have all its records."""
     stage = plugins.build(dict(next_step), "init")
-    counter = SampleCounter([stage], stage.defaults([stage])["validation.every"])
+    counter = SampleCounter([stage], every or stage.defaults([stage])["validation.every"])
     with without_window_warnings():
         for stamp in stamps:
             counter.add(stamp, stage.needs())
@@ -43,7 +45,9 @@ def try_config(source: Inventory, text: str) -> list[str]:
     lines = [f"Check: {note}" for note in notes if "steady" in note]
     for spec in config.transforms.chain:
         if spec["use"].endswith(":NextStep"):
-            counts = count_windows(spec, source.stamps_with(spec["records"]))
+            validation = config.validation
+            every = validation.every if "every" in validation.model_fields_set else None
+            counts = count_windows(spec, source.stamps_with(spec["records"]), every)
             _require_samples(source, counts)
             first = "the first " if len(source.stamps) < len(source.recording.iterations) else ""
             lines.append(

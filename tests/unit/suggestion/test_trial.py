@@ -22,7 +22,9 @@ def generate(path):
     return yaml.safe_load(suggest_config(take_inventory(path)))
 
 
-def inputs(path, config):
+def inputs(path, config, *, unrolled=False):
+    if not unrolled:
+        config["transforms"]["chain"][1].pop("unroll", None)
     chain = [plugins.build(spec, "chain") for spec in config["transforms"]["chain"]]
     made = (chains.run(chain, f, seed=0) for f in read_all(path, config["source"]["layout"]))
     return np.array([sample.arrays["input"] for sample in made if isinstance(sample, Sample)])
@@ -59,8 +61,10 @@ def test_an_interval_that_varies_is_an_input(tmp_path, hours):
 def test_each_unrolled_step_gets_its_own_interval(tmp_path):
     hours = 1.02 ** np.arange(50)
     path = write_cf(tmp_path / "a.nc", hours)
-    expected = np.lib.stride_tricks.sliding_window_view(3600 * np.diff(hours), 2)
-    np.testing.assert_allclose(inputs(path, generate(path))[:, 1:, 0, 0], expected, rtol=1e-6)
+    expected = np.lib.stride_tricks.sliding_window_view(3600 * np.diff(hours), 4)
+    np.testing.assert_allclose(
+        inputs(path, generate(path), unrolled=True)[:, 1:, 0, 0], expected, rtol=1e-6
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +87,9 @@ def test_a_config_from_the_quiet_start_of_an_adaptive_solver_keeps_the_rest(tmp_
 
 def test_unrolling_is_shortened_if_gaps_leave_few_long_windows(tmp_path):
     path = write_cf(tmp_path / "a.nc", np.flatnonzero(np.arange(140) % 5))
-    assert len(inputs(path, generate(path))) >= 56
+    config = generate(path)
+    assert config["transforms"]["chain"][1]["unroll"] == 3
+    assert len(inputs(path, config, unrolled=True)) == 28
 
 
 @pytest.mark.parametrize(
