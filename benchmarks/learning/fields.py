@@ -10,11 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 import billow
 from benchmarks.common.rows import row, show
 from workflow import plugins, streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.evaluation.evaluate import evaluate
+from workflow.suggestion.suggest_fields import NOISE, OPTIMIZER
 
 CONFIG = EXAMPLES_FOLDER / "khi-fields.yaml"
 SEEDS, UNSEEN_SEEDS = range(1, 6), (1001, 1002, 1003)
@@ -31,11 +34,19 @@ def simulate(path: Path, seed: int) -> None:
     writer.close()
 
 
-def score(seed: int, unseen: list[Path]) -> Any:
+def with_settings_of_init() -> dict[str, Any]:
+    """Return the config with the optimizer, schedule, average and noise that `init` writes."""
+    config: dict[str, Any] = yaml.safe_load(CONFIG.read_text())
+    config["learners"] |= yaml.safe_load(OPTIMIZER.format(lr="auto"))
+    config["learners"]["model"] |= yaml.safe_load(NOISE)
+    return config
+
+
+def score(seed: int, unseen: list[Path], config: Path | dict[str, Any] = CONFIG) -> Any:
     """Train with a seed, and return the errors by number of steps."""
     with tempfile.TemporaryDirectory() as place:
         folder, out = Path(place, "run"), Path(place, "evaluation")
-        billow.run(CONFIG, f"seed={seed}", out=folder, inline=True)
+        billow.run(config, f"seed={seed}", out=folder, inline=True)
         evaluate(folder, unseen, trained_on=(), out=out, draws=1, plot=False, plain=True)
         return json.loads((out / "vrmse.json").read_text())["steps"]
 
@@ -46,14 +57,24 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         unseen = [Path(place, f"{seed}.bp5") for seed in UNSEEN_SEEDS[: 1 if quick else None]]
         for data in unseen:
             simulate(data, int(data.stem))
-        found = [score(seed, unseen) for seed in SEEDS[: 1 if quick else None]]
+        seeds = SEEDS[: 1 if quick else None]
+        rows = _rows("", [score(seed, unseen) for seed in seeds])
+        if not quick:
+            config = with_settings_of_init()
+            rows += _rows("untuned, ", [score(seed, unseen, config) for seed in seeds])
+    show("Field surrogate on unseen seeds", rows, 3)
+    return rows
+
+
+def _rows(prefix: str, found: list[Any]) -> list[dict[str, Any]]:
     rows = []
     for n in ("1", "5", "30"):
         errors, peer = (
             [steps[n]["model"] or math.inf for steps in found],
             found[0][n]["persistence"],
         )
-        rows.append(row(f"step {n}", "VRMSE", statistics.median(errors), "persistence", peer))
-    rows.append(row("step 30, worst seed", "VRMSE", max(errors), "persistence", peer))
-    show("Field surrogate on unseen seeds", rows, 3)
+        rows.append(
+            row(f"{prefix}step {n}", "VRMSE", statistics.median(errors), "persistence", peer)
+        )
+    rows.append(row(f"{prefix}step 30, worst seed", "VRMSE", max(errors), "persistence", peer))
     return rows

@@ -28,7 +28,7 @@ from workflow.types import Array
 from workflow.utils.processes import PYTHON, python_environment
 
 RATES = {1: 0.02, 4: 0.02}  # by unrolled steps
-SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 4), range(1000, 1032), 50, (10, 30)
+SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 4), range(1000, 1032), 100, (10, 30)
 CHECKED_EVERY = 100  # steps between the untuned models that are compared with the script's
 
 Step = Callable[[Array], Array]

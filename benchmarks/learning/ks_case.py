@@ -91,16 +91,16 @@ def with_billow(out: str, seed: int, unroll: int, lr: float) -> None:
 
 
 def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int) -> None:
-    """Like `with_billow`, with the optimizer, schedule, loss and average that `init` writes."""
+    """Like `with_billow`, with the optimizer, schedule, loss, noise and average of `init`."""
     import yaml
 
     import billow
-    from workflow.suggestion.suggest_fields import LOSS, OPTIMIZER, UNET_LR
+    from workflow.suggestion.suggest_fields import LOSS, NOISE, OPTIMIZER
 
     settings = job_config(seed, unroll, lr=0.0)
     learners = settings["learners"]
-    learners |= yaml.safe_load(OPTIMIZER.format(lr=UNET_LR))
-    learners["model"] |= yaml.safe_load(LOSS.format())
+    learners |= yaml.safe_load(OPTIMIZER.format(lr="auto"))
+    learners["model"] |= yaml.safe_load(LOSS.format() + NOISE)
     learners |= {"checkpoint_every": checkpoint_every, "keep_checkpoints": STEPS}
     billow.run(settings, f"limits.max_steps={steps}", out=out, inline=True)
 

@@ -2,7 +2,7 @@
 
 Both train the same network with the same batch size and steps. An error is the geometric mean of
 `Data.errors_by_phase`. The script gets the rate that turns out best on the unseen runs. The
-settings that `init` writes were chosen on the seeds 0 to 3.
+settings that `init` writes were chosen on the seeds 0 to 5.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from workflow.utils.processes import PYTHON
 
 SEEDS = (11, 12, 13)
 SMALL = {"width": 32, "levels": 0}  # a U-Net of two layers, which is trained on single steps
-FULL_TASKS = ("growth", "shear")  # also with the U-Net and the unrolling that `init` writes
+FULL_TASKS = ("growth", "decay", "ensemble", "shear")  # also with all that `init` writes
 RATES, SMALL_RATES = (0.003, 0.01, 0.03), (0.01, 0.03, 0.1)  # that the script tries with AdamW
 SOAP_FACTOR = 3  # on those, as Soap lowers the rate of wide layers
 ROLLOUT = 8  # steps
@@ -82,6 +82,7 @@ class Streamed:
             batch_size=config["replay"]["batch_size"] * config["learners"]["count"],
             unroll=max(stage.get("unroll", 1) for stage in config["transforms"]["chain"]),
             size=self._size,
+            periodic=config["learners"]["model"]["network"].get("periodic", False),
         )
 
     @property

@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -38,6 +39,7 @@ class Script:
         batch_size: Samples per step.
         unroll: Model steps per sample.
         size: Arguments of the U-Net.
+        periodic: Its setting for the edges.
         share: Of the samples, from the first on.
         lr: The peak learning rate.
         like_billow: Whether to use the optimizer and loss that `init` writes, or AdamW and the MSE.
@@ -49,6 +51,7 @@ class Script:
     batch_size: int
     unroll: int
     size: dict[str, int] = field(default_factory=dict)
+    periodic: bool | list[bool] = False
     share: float = 1.0
     lr: float = 0.0
     like_billow: bool = False
@@ -59,7 +62,8 @@ class Script:
         samples = self._samples(data)
         torch.manual_seed(self.seed)
         loss: Loss = RootMeanSquareError() if self.like_billow else nn.functional.mse_loss
-        model = _Steady(samples, loss) if data.is_steady else _NextStep(samples, loss, self.size)
+        network = {**self.size, "periodic": self.periodic}
+        model = _Steady(samples, loss) if data.is_steady else _NextStep(samples, loss, network)
         optimizer: torch.optim.Optimizer
         if self.like_billow:
             optimizer = Soap(model.parameters(), lr=self.lr)
@@ -94,7 +98,7 @@ class Script:
 class _NextStep(nn.Module):
     """A U-Net that predicts the change, for samples (samples, frames, channels, *grid)."""
 
-    def __init__(self, samples: Tensor, loss: Loss, size: dict[str, int]) -> None:
+    def __init__(self, samples: Tensor, loss: Loss, size: dict[str, Any]) -> None:
         super().__init__()
         frames = samples.flatten(0, 1)
         axes = (0, *range(2, frames.ndim))

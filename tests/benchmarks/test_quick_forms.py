@@ -9,11 +9,12 @@ from workflow.cli.app import _benchmarks
 
 pytestmark = [pytest.mark.release, pytest.mark.no_forks]
 
-NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or OpenFOAM
+NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or a solver
     "collective",
     "diagnosis_live",
     "large_fields",
     "openfoam",
+    "rollouts",
     "two_hosts",
 }
 TAKE_MINUTES = {"attack", "box_turns", "diagnosis", "stages", "whole_job"}
