@@ -214,6 +214,8 @@ def test_weights_that_fit_are_kept_and_every_command_uses_them(
     for name, folder in (("kept", done.folder), ("whole", whole.folder)):
         assert main(["export", str(folder), "--out", str(tmp_path / f"{name}.model")]) == 0
         about.append(billow.load_model(tmp_path / f"{name}.model", trust="tests").about)
+    for header in about:
+        header.pop("extremes", None)  # like the examples, they come from the resume state
     assert about[0] == about[1]
     assert main(["evaluate", str(done.folder), *([] if full_from else ["--on", data])]) == 0
     assert_resumes_exactly(done.folder, whole, out=tmp_path / "copy")

@@ -49,7 +49,7 @@ def test_a_model_plug_in_is_unrolled_like_supervised_and_has_baselines():
     own = run(settings)
     assert own["loss_last"] == pytest.approx(usual["loss_last"], rel=1e-4)
     assert own["baselines"]["baselines"] == usual["baselines"]["baselines"]
-    assert len(events("validation/rollout")[-1]["model"]) == 3
+    assert len(events("validation/rollout")[-1]["model"]) == 7
     assert kit.evaluated("run")["one_step"]["samples"] > 0
 
 

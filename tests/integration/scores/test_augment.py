@@ -42,8 +42,8 @@ def test_the_generated_config_trains_on_all_cells_of_a_large_grid(capsys):
     with billow.dataset("my.yaml", "limits.steps_after_end=80") as data:
         for batch in data:
             inputs, targets = (np.asarray(batch.denormalise(name)) for name in ("input", "target"))
-            assert np.abs(targets - inputs).max() < 0.5  # they show the same place
-            for key, patch in zip(batch.sample_keys, targets, strict=True):
+            assert np.abs(targets - inputs[:, None]).max() < 0.5  # they show the same place
+            for key, patch in zip(batch.sample_keys, inputs, strict=True):
                 y, x = divmod(int(patch[0, 0, 0] + 0.3), 700)
                 seen.setdefault(key[1], np.zeros(index.shape, bool))[y : y + 256, x : x + 256] = (
                     True

@@ -95,7 +95,7 @@ def test_the_page_and_evaluate_give_each_members_error(run, tmp_path):
     page._read()
     curve = page.chart({"name": "ensemble/error speed"})["curves"][0]
     assert dict(zip(curve["x"], curve["y"], strict=True)) == pytest.approx(errors, rel=1e-3)
-    assert ", time 1, speed 0." in page.chart({"name": "fields/u prediction"})["caption"]
+    assert ", time 5, speed 0." in page.chart({"name": "fields/u prediction"})["caption"]
 
 
 @pytest.mark.parametrize(
