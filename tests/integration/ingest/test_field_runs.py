@@ -162,8 +162,8 @@ def test_init_unrolls_a_long_series_and_gives_the_model_its_static_fields(capsys
     assert main(["init", "--from", "wave.bp5"]) == 0
     Path("wave.yaml").write_text(capsys.readouterr().out)
     arrays = resume.find(train("limits.max_steps=12").folder).rest.arrays
-    assert arrays["replay/0/data/input"].shape[1:] == (3, 8)
-    assert arrays["replay/0/data/target"].shape[1:] == (2, 1, 8)
+    assert arrays["replay/0/data/input"].shape[1:] == (5, 8)
+    assert arrays["replay/0/data/target"].shape[1:] == (4, 1, 8)
 
 
 @pytest.mark.slow

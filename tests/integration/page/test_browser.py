@@ -112,7 +112,8 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         tab.locator("#learning .constants", has_text="Learning rate: 0.03").wait_for()
         assert tab.locator("figure:visible", has_text="Learning rate").count() == 0
         assert tab.locator("figure h3").first.inner_text() == "Loss"
-        tab.locator("#rollout figure[data-points='6']", has_text="persistence").wait_for()
+        points = 2 * np.isfinite(np.array(rollout["model"], float)).sum()
+        tab.locator(f"#rollout figure[data-points='{points}']", has_text="persistence").wait_for()
         assert f"step {run.summary['best']['step']}, validation" in tab.inner_text("#learning dl")
         assert f"{RECORD}: truth" in tab.inner_text("#fields")
         assert tab.locator("img, #reducer:visible").count() == 0

@@ -267,15 +267,18 @@ def test_a_resume_with_noise_keeps_replay():
 
 @pytest.mark.slow
 def test_a_live_stream_continues_with_longer_rollouts():
-    def simulate():
+    def simulate(first_step=0):
         with billow.Writer("live.sst") as writer:
-            for step, output in enumerate(numbered(0)):
+            for step, output in enumerate(numbered(0), first_step):
                 writer.write(step, {"u": output["u"]}, parameters={"number": step})
 
     solver = threading.Thread(target=simulate, daemon=True)
     solver.start()
     settings = kit.config(loss=steps_seen) | {"source": {"contact": "live.sst"}}
-    first = kit.run(settings, "limits.max_steps=4")
+    first = kit.run(settings, "limits.steps_after_end=0")
+    solver.join()
+    solver = threading.Thread(target=simulate, args=(60,), daemon=True)
+    solver.start()
     second = billow.resume("run", f"{UNROLL}=2", MORE, inline=True).summary
     solver.join()
     assert (second["status"], second["ledger_closed"]) == ("ended", True)
