@@ -10,6 +10,7 @@ from workflow.training.validation.validator import Validator
 EVENT = "validation/remedy"
 FEW_STEPS = 200
 NO_GAIN = 0.95  # of a baseline's error
+WEAK_GAIN = 0.75  # above it, the single step limits a rollout
 
 
 def likely_remedy(plan: Plan, validator: Validator, steps: int) -> str:
@@ -18,12 +19,15 @@ def likely_remedy(plan: Plan, validator: Validator, steps: int) -> str:
     if scores is None or "mean" not in scores["baselines"]:  # it predicts no field
         return ""
     verdict = validator.rollouts.verdict
-    has_learned = scores["value"] < NO_GAIN * min(scores["baselines"].values())
+    error, baseline = scores["value"], min(scores["baselines"].values())
+    has_learned = error < NO_GAIN * baseline
     if has_learned and not (verdict and verdict.fails):
         return ""
     if contradicted := validator.rollouts.domain.contradictions:
         return f"Correct {' and '.join(contradicted)}, which the data contradicts."
-    return _for_rollouts(plan, validator) if has_learned else _for_one_step(plan, steps)
+    if error < WEAK_GAIN * baseline:
+        return _for_rollouts(plan, validator)
+    return _for_one_step(plan, steps)
 
 
 def _for_one_step(plan: Plan, steps: int) -> str:
