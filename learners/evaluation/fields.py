@@ -198,18 +198,14 @@ class FieldEvaluation:
             inputs, position, horizon=self._horizon, unforced=self._interpolate
         ):
             self._trajectories[trajectory] = fresh
-            self._observe(fresh)
+            self._watch.add_prediction(fresh)
             return
         while running.position < position:
             running.step_towards(self._predict, inputs, position)
-            self._observe(running)
+            self._watch.add_prediction(running)
         if scored:
             rollout = running.rollout
             self._score(rollout.steps, truth, cells, running.prediction, rollout.start[0])
-
-    def _observe(self, running: SampleRollout) -> None:
-        for draw in running.prediction:
-            self._watch.add_prediction(running.rollout.steps, draw, running.rollout.start[0])
 
     def _score(
         self, steps: int, truth: Array, cells: Cells, draws: Array, start: Array | None = None

@@ -14,6 +14,7 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Normaliser
 from workflow.scoring.fingerprints import TRAINED, TrainedFrames
 from workflow.state.checkpoint import read_samples
+from workflow.state.source_facts import resume_arrays
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.types import Box, Sample
 from workflow.utils.prefixes import under
@@ -54,10 +55,7 @@ def held_out_samples(checkpoint: Path) -> list[Sample]:
 
 def replay_samples(checkpoint: Path) -> list[Sample]:
     """Return the samples of the built-in replay shards, without their times and places."""
-    try:
-        arrays = under("replay/", read_samples(checkpoint))
-    except CheckpointError:  # only its weights are intact
-        return []
+    arrays = under("replay/", resume_arrays(checkpoint))
     found = []
     for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
         samples = ragged.split(under(name.replace("/keys", "/data/"), arrays))

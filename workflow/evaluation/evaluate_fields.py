@@ -111,7 +111,7 @@ def evaluate_fields(
         horizon=horizon or HORIZON,
         interpolate=simulations is None and spacing.unforced,
         periodic=None if POSITIONS in first.arrays else periodic,
-        extremes=by_channel(trained.extremes(), contract, target),
+        extremes=by_channel(trained.extremes(), contract, target) if history else None,
     )
     counts = Counter[Hashable]()
     fingerprints = []

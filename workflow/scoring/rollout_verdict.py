@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow.types import Array
+from workflow.windows.trajectories import SampleRollout
 
 VERSION = 1
 # When a wave returns to its start, persistence is briefly exact. So its error counts as at least
@@ -157,10 +158,12 @@ class RangeWatch:
         """Take a true field (channels, *grid)."""
         self._data = _spanning(_extremes(field), self._data)
 
-    def add_prediction(self, step: int, field: Array, start: Array) -> None:
-        """Take a predicted field. Only the cells that are valid in its `start` count."""
-        counted = np.where(np.isnan(start), np.nan, np.where(np.isnan(field), np.inf, field))
-        self._predicted[step] = _spanning(_extremes(counted), self._predicted.get(step))
+    def add_prediction(self, running: SampleRollout) -> None:
+        """Take the latest step of a rollout. Only the cells that were valid at its start count."""
+        step = running.rollout.steps
+        for field, start in zip(running.prediction, running.rollout.start, strict=True):
+            counted = np.where(np.isnan(start), np.nan, np.where(np.isnan(field), np.inf, field))
+            self._predicted[step] = _spanning(_extremes(counted), self._predicted.get(step))
 
     def is_outside(self, step: int) -> bool:
         """Judge the predictions of one step by the data so far."""

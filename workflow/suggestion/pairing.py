@@ -35,26 +35,21 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
     If `takes_interval` holds for them, the model needs the interval as an input.
     """
     stamps = source.stamps_with(records)
-
-    def samples(settings: dict[str, Any]) -> int:
-        return _count(settings, stamps).training
-
     settings = _step_settings(source, stamps)
-    single = samples(settings)
-    if single < len(stamps) / 2:
-        widest = samples({"tolerance": ANY_INTERVAL})
-        if single < LEAST_SHARE * widest:
+    single = _count(settings, stamps)
+    if single.training < len(stamps) / 2:
+        widest = _count({"tolerance": ANY_INTERVAL}, stamps)
+        if single.training < LEAST_SHARE * widest.training:
             settings, single = {"tolerance": ANY_INTERVAL}, widest
     if not unroll:
         return settings
     if not source.recording.finished and len(stamps) < FEW_OUTPUTS:
         return settings | {"unroll": UNROLL}
-    is_validated = _count(settings, stamps).validation > 0
     for steps in range(UNROLL, 1, -1):
         unrolled = settings | {"unroll": steps}
         counts = _count(unrolled, stamps, validation_period(source, records, unrolled))
-        is_covered = counts.training >= max(MIN_WINDOWS, LEAST_SHARE * single / steps)
-        if is_covered and (counts.validation or not is_validated):
+        is_covered = counts.training >= max(MIN_WINDOWS, LEAST_SHARE * single.training / steps)
+        if is_covered and (counts.validation or not single.validation):
             return unrolled
     return settings
 
@@ -65,10 +60,10 @@ def validation_period(
     """Return a `validation.every` for a source that ends before the default holds an output out."""
     stamps = source.stamps_with(records)
     is_one_series = source.recording.finished and not any(stamp.member for stamp in stamps)
-    if "unroll" not in settings or not is_one_series or _count(settings, stamps).validation:
+    is_short = is_one_series and len(stamps) < FEW_OUTPUTS
+    if "unroll" not in settings or not is_short or _count(settings, stamps).validation:
         return None
-    every = 2 * len(stamps) - 1  # the middle one is held out, which is the last of these
-    return every if len(stamps) < FEW_OUTPUTS else None
+    return 2 * len(stamps) - 1  # the middle one is held out, which is the last of these
 
 
 def count_samples(source: Inventory, records: Sequence[str], settings: dict[str, Any]) -> int:

@@ -145,7 +145,7 @@ class BestCheckpoint:
         ):
             normalisation = validator.normalisation(moments)
             asked = validator.baselines.request(validator.windows, normalisation, complete=True)
-            if asked is None or not validator.baselines.takes_state(asked):
+            if asked is None or not validator.baselines.takes_state(asked.method):
                 return {}
             request = self._executor.keep(asked)
             calls[f"{name} score"] = self._learners.validate(

@@ -179,9 +179,9 @@ class BaselineMonitor:
         self._due_at = time.monotonic() + INTERVAL_S * min(self._count, 10)
         return comparison
 
-    def takes_state(self, comparison: Comparison) -> bool:
-        """Return whether the learner can run a comparison with other weights than its own."""
-        return "state" in (parameters_of(getattr(self._learner, comparison.method)) or ())
+    def takes_state(self, method: str) -> bool:
+        """Return whether a method of the learner can use other weights than its own."""
+        return "state" in (parameters_of(getattr(self._learner, method)) or ())
 
     def recorder(self, comparison: Comparison) -> Callable[[int, BaselineScores | None], None]:
         """Start any search that a comparison needs. Return what records it with their results."""

@@ -153,7 +153,7 @@ class _Rollouts:
         prediction = self._predict(truth, inputs)
         running = SampleRollout(inputs, prediction[None], first.position, spacing.history)
         self._running.append((running, partial(self._predict_again, truth)))
-        self._observe(running)
+        self.watch.add_prediction(running)
         self._score(running, first, inputs, truth)
         for step in steps:
             if step.trajectory != first.trajectory:
@@ -168,7 +168,7 @@ class _Rollouts:
                     self.notes.append(OUT_OF_TIME)
                     return
                 running.step_towards(partial(self._predict_again, truth), inputs, step.position)
-                self._observe(running)
+                self.watch.add_prediction(running)
             self._score(running, step, inputs, truth)
 
     def go_beyond_data(self) -> None:
@@ -180,7 +180,7 @@ class _Rollouts:
             for running, predict in self._running:
                 if running.rollout.steps < steps:
                     running.step(predict)
-                    self._observe(running)
+                    self.watch.add_prediction(running)
             if self.watch.is_outside(steps):
                 return
 
@@ -201,10 +201,6 @@ class _Rollouts:
         spent_s = time.monotonic() - self._began_at
         is_granted = self._calls < GRANTED_STEPS * share and spent_s < limit.grace_s * share
         return is_granted or spent_s < limit.within_s * share
-
-    def _observe(self, running: SampleRollout) -> None:
-        rollout = running.rollout
-        self.watch.add_prediction(rollout.steps, running.prediction[0], rollout.start[0])
 
     def _score(
         self, running: SampleRollout, step: PlacedStep, inputs: Arrays, truth: Array

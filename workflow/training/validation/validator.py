@@ -19,7 +19,6 @@ from workflow.abilities.model_abilities import DividesWindows, supports
 from workflow.abilities.ragged import collates
 from workflow.abilities.transform_abilities import HasScale
 from workflow.config.schema import ValidationConfig
-from workflow.plugins import parameters_of
 from workflow.process.recipes import Deferred
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import (
@@ -126,8 +125,6 @@ class Validator:
         self.baselines = BaselineMonitor(model, learner, journal, frames)
         self.rollouts = RolloutMonitor(model, journal, history)
         self._rolls_out = frames > 0 and TARGET in (fields or ())
-        predict = getattr(learner, "predict", None)
-        self._takes_state = predict is not None and "state" in (parameters_of(predict) or ())
         self.remedy = ""
         self.spans = self.baselines.spans
         self.matrix = ForgettingMatrix()
@@ -276,9 +273,10 @@ class Validator:
         comparison = self.baselines.request(self.windows, normalisation, complete=True)
         if comparison is not None:
             calls["scores"] = call(comparison.method, executor.keep(comparison))
-        if best is not None and not (best.step != step and self._rolls_out and self._takes_state):
-            best = None
         if self._previews.method:
+            can_use_best = self._rolls_out and self.baselines.takes_state(self._previews.method)
+            if best is not None and (best.step == step or not can_use_best):
+                best = None
             limit = self.rollouts.final_limit(within_s / 4)
             preview = self._preview_request(
                 self.normalisation(best.moments if best else moments), limit
