@@ -42,6 +42,7 @@ class TrainingRollout:
         self._valid_start = None  # of the newest true frame; its invalid cells stay invalid
         if INPUT + VALID in arrays:
             self._valid_frames = arrays[INPUT + VALID][:, :end]
+            self._valid_given = arrays[INPUT + VALID][:, end:].tensor_split(self.steps, dim=1)
             self._valid_start = latest_frame(self._valid_frames, history, self._channels)
 
     def first_change(self) -> tuple[Tensor, Tensor | None]:
@@ -74,7 +75,7 @@ class TrainingRollout:
         if valid is not None:
             arrays[TARGET + VALID] = valid
         if self._valid_frames is not None:
-            arrays[INPUT + VALID] = self._valid_frames
+            arrays[INPUT + VALID] = torch.cat([self._valid_frames, self._valid_given[step]], dim=1)
         if STEP in self._constant:
             arrays[UNROLLED_STEP] = torch.full_like(self._constant[STEP], step)
         return arrays | self._constant

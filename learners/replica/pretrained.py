@@ -150,6 +150,9 @@ def _changed_settings(model: Any, facts: Mapping[str, Any]) -> list[str]:
     network, trained = getattr(model, "network", None), facts["model"].get("network")
     if not (isinstance(network, Call) and isinstance(trained, Mapping)):
         return []
-    own = plugins.spec(model)["network"]
+    try:
+        own = plugins.spec(model)["network"]
+    except (ConfigError, KeyError):  # a model of the user's need not have a config form
+        return []
     keys = sorted(key for key in {*own, *trained} if own.get(key) != trained.get(key))
     return [f"learners.model.network.{key}" for key in keys if key != "use"]

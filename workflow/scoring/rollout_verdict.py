@@ -16,6 +16,7 @@ VERSION = 1
 # When a wave returns to its start, persistence is briefly exact. So its error counts as at least
 # this share of its largest earlier one.
 RETURNED = 0.25
+TIE = 0.999  # of persistence's error; an untrained model differs from it only by rounding
 
 
 class HorizonErrors(NamedTuple):
@@ -57,9 +58,9 @@ class RolloutVerdict:
         defined = sorted(one for one in errors if not math.isnan(one.persistence))
         for one in defined:
             largest = max(largest, one.persistence)
-            if not one.model < max(one.persistence, RETURNED * largest):
+            if not one.model < TIE * max(one.persistence, RETURNED * largest):
                 last = defined[-1]
-                recovers = last if last.model < last.persistence else None
+                recovers = last if last.model < TIE * last.persistence else None
                 return replace(verdict, loses=one, recovers=recovers)
             verdict = cls(beats=one)
         return verdict

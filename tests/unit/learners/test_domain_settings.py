@@ -7,6 +7,7 @@ import torch
 
 from learners.components.input_noise import relative_amplitude
 from learners.data.inputs import VALID
+from learners.data.unrolling import TrainingRollout
 from learners.supervised import Supervised
 from learners.unet import UNet
 from workflow.errors import ConfigError
@@ -36,6 +37,13 @@ def test_only_the_declared_sums_over_valid_cells_are_kept():
     output = model.predict(model.build(), {"input": inputs, "input" + VALID: valid})["target"]
     change = ((output - inputs[:, 2:4]) * valid[:, :2]).sum(2).abs()
     assert change[:, 1].max() < 1e-5 < change[:, 0].min()
+
+
+def test_the_mask_of_an_unrolled_input_covers_its_given_fields():
+    inputs = torch.arange(20.0).reshape(1, 4, 5) % 3
+    arrays = {"input": inputs, "input" + VALID: inputs > 0, "target": torch.ones(1, 2, 2, 5)}
+    second = TrainingRollout(arrays, history=1).arrays(1)
+    assert torch.equal(second["input" + VALID], second["input"] > 0)
 
 
 def test_noise_follows_the_error_and_never_exceeds_the_change():

@@ -96,6 +96,16 @@ def test_the_time_limit_ends_a_rollout_and_is_named(monkeypatch):
     assert (verdict.useful_steps, verdict.notes) == (10, (rollouts.OUT_OF_TIME,))
 
 
+def test_a_model_that_is_persistence_but_for_rounding_does_not_beat_it():
+    verdict = roll_out([sample(4, steps=4)], adding(1e-6)).verdict
+    assert (verdict.useful_steps, verdict.recovers) == (0, None)
+
+
+def test_a_sample_may_be_longer_than_any_other_rollout(monkeypatch):
+    monkeypatch.setattr(rollouts, "FURTHEST", 3)
+    assert roll_out([sample(5, steps=5)], adding(1)).verdict.useful_steps == 5
+
+
 def test_an_output_of_another_shape_has_no_rollout():
     result = roll_out([sample(1)], lambda inputs: inputs)
     assert result.verdict is None

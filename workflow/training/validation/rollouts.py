@@ -32,7 +32,7 @@ from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array, Sample
 from workflow.utils.tracebacks import describe_error
 from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import INPUT, TARGET, single_step
+from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
 from workflow.windows.trajectories import (
     FURTHEST,
     PlacedStep,
@@ -149,6 +149,7 @@ class _Rollouts:
         spacing = self._request.spacing
         steps = place_steps(samples, spacing)
         first = next(steps)
+        horizon = max(FURTHEST, count_steps(first.sample.arrays, spacing.history))
         inputs, truth = _inputs_and_target(first)
         prediction = self._predict(truth, inputs)
         running = SampleRollout(inputs, prediction[None], first.position, spacing.history)
@@ -160,7 +161,7 @@ class _Rollouts:
                 continue
             inputs, truth = _inputs_and_target(step)
             if truth.shape != prediction.shape or not running.can_reach(
-                inputs, step.position, horizon=FURTHEST, unforced=spacing.unforced
+                inputs, step.position, horizon=horizon, unforced=spacing.unforced
             ):
                 return
             while running.position < step.position:
