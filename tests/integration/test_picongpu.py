@@ -400,7 +400,8 @@ def test_radiation_of_an_earlier_simulation_is_not_joined(train, from_files, rec
 
 
 @pytest.mark.medium
-def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path):
+@pytest.mark.parametrize("opens_meanwhile", [False, True])
+def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path, opens_meanwhile):
     paths = tmp_path / "unused.bp5", tmp_path / "r.bp5"
     numbers = []
 
@@ -416,6 +417,9 @@ def test_a_followed_file_that_is_written_anew_is_read_again(recorded, tmp_path):
         reader = open_reader("bp5", paths[1], name="radiation", deadline_s=60, idle_s=60)
         read_until(840)
     (paths[1] / "md.0").write_bytes(b"")  # a writer empties it before the index
+    if opens_meanwhile:
+        reader.close()
+        reader = open_reader("bp5", paths[1], name="radiation", deadline_s=60, idle_s=60)
     for _ in range(20):
         assert reader.poll() is None
         time.sleep(0.02)

@@ -132,7 +132,7 @@ class AdiosReader(StepReader):
         self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock, arrange=self._order)
         self._file = Path(path)
         self._file_is_empty = True
-        self._rewriting_until = 0.0  # monotonic time
+        self._unreadable_since: float | None = None  # of a single file that is followed
         self._growth: GrowingFolder | None = None  # of a single file that is followed
         self._opened: OpenEngine | None = None
         self._decompressor = Decompressor()
@@ -221,17 +221,23 @@ class AdiosReader(StepReader):
         except (DataError, StreamTimeout, OSError) as e:
             if waits:
                 raise
-            if time.monotonic() < self._rewriting_until:
+            if is_followed and self._may_be_rewritten():
                 self._growth = None
                 self._files.forget(file)
                 return False
             raise self._skip(str(e)) from e
+        self._unreadable_since = None
         return True
+
+    def _may_be_rewritten(self) -> bool:
+        """Return whether a restarted writer may still be emptying the file that failed to open."""
+        if self._unreadable_since is None:
+            self._unreadable_since = self._clock()
+        return self._clock() < self._unreadable_since + REWRITE_S
 
     def _start_over(self) -> None:
         """Leave a file that a restarted simulation writes anew, where the engine would hang."""
         self._warnings.warn("rewritten", f"{self._file} was written anew, so it is read again")
-        self._rewriting_until = time.monotonic() + REWRITE_S
         self._growth = None
         self._last_contents = None
         self._close_file()
