@@ -2,7 +2,8 @@
 
 import pytest
 
-from workflow.driver.planning.plan import plan, with_rules
+from workflow.driver.planning.behaviour import Behaviour
+from workflow.driver.planning.plan import plan, with_behaviour
 
 
 @pytest.fixture
@@ -10,6 +11,8 @@ def begin_under_rules(monkeypatch):
     """Return a function that sets the version of the rules for the runs that follow."""
 
     def begin(rules):
-        monkeypatch.setattr("workflow.driver.launch.plan", lambda c: with_rules(plan(c), rules))
+        monkeypatch.setattr(
+            "workflow.driver.launch.plan", lambda c: with_behaviour(plan(c), Behaviour(rules))
+        )
 
     return begin

@@ -204,9 +204,7 @@ def read_state(plan: Plan, state: Mapping[str, Any]) -> resume.LoadedCheckpoint:
         )
     # Files are sorted by name, but a batch lists its arrays in the order of the transforms.
     arrays = {name: saved.rest.arrays[name] for name in saved.rest.plain["order"]}
-    for prepared in saved.rest.plain["feed"]["prepared"]:  # where they were before format 11
-        moments = resume.arrays_with_prefix(saved, f"moments/{prepared['step']}/0")
-        arrays |= with_prefixes({f"statistics/{prepared['step']}": moments})
+    arrays |= saved.rest.arrays  # adds those of an upgrade
     return replace(saved, rest=replace(saved.rest, arrays=arrays))
 
 

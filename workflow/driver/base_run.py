@@ -114,7 +114,7 @@ class BaseRun(ABC):
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
             frames=step.history if (step := autoregressive_stage(plan.chain)) else 0,
-            converts=plan.rules > 1,
+            converts=plan.behaviour.scores_on_own_scale,
             batch_size=replay.batch_size,
             cut=plan.cut,
         )
@@ -315,7 +315,7 @@ class BaseRun(ABC):
             driver,
             pacing=make_pacing(config, inline=self.inline),
             normaliser=plan.normaliser,
-            steady=plan.rules > 2,
+            steady=plan.behaviour.steady_means,
             start=actors.shard,
             prepare=config.replay.prefetch,
             last_step=self._last_drawn_step(),
@@ -409,11 +409,11 @@ class BaseRun(ABC):
     def restore_data(self, saved: resume.LoadedCheckpoint) -> None:
         """Load everything but the state of the learners and reducers."""
         lost = resume.restore_data(self.data_path, self.plan, saved, generation=self.source.first)
-        totals = saved.rest.plain  # older checkpoints, and those without any data, lack some
-        self.began -= totals.get("wall_s", 0.0)
-        self.meter.earlier = totals.get("stage_s", {})
-        self.restarts.earlier = totals.get("restarts", 0)
-        self.damaged_frames = totals.get("damaged_frames", 0) + lost
+        totals = saved.rest.plain
+        self.began -= totals["wall_s"]
+        self.meter.earlier = totals["stage_s"]
+        self.restarts.earlier = totals["restarts"]
+        self.damaged_frames = totals["damaged_frames"] + lost
 
     # ------------------------------------------------------------ the loop
 

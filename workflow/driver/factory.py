@@ -172,7 +172,7 @@ class ActorFactory:
             arguments["sampler"] = self._plan.sampler
         rules = {
             "grows": replay.recent is None,
-            "fair": self._plan.rules > 2,
+            "fair": self._plan.behaviour.fair_replay,
             "meshes": chains.has_mesh(self._plan.chain),
         }
         return arguments | {name: rules[name] for name in rules if _shard_takes(replay.use, name)}

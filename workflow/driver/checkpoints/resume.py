@@ -31,9 +31,11 @@ from workflow.config.aliases import current_path, old_key
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
+from workflow.driver.checkpoints.upgrade import before_any_data, read_upgraded
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
-from workflow.driver.planning.plan import Plan, with_rules
+from workflow.driver.planning.behaviour import Behaviour
+from workflow.driver.planning.plan import Plan, with_behaviour
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
@@ -56,7 +58,6 @@ from workflow.state.checkpoint import (
     read_checkpoint,
     read_metadata,
     read_newest_valid,
-    read_resume_state,
     resume_base,
     retire_checkpoints,
     verify_checkpoint,
@@ -67,7 +68,6 @@ from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
 from workflow.training.protocols import ModelTrainer
-from workflow.training.replay.statistics import RUNNING, TRAINED
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 from workflow.utils.prefixes import under, with_prefixes
@@ -93,7 +93,7 @@ FORMER = (
     ("float64", True),
     ("ascending", False),
 )
-RULES = "rules"  # key of the fixed settings; see `Plan.rules`
+RULES = "rules"  # key of the fixed settings; see `Behaviour`
 FLOOR = "transforms.normaliser.floor"
 SAMPLES = ("replay/", "batches/", "held_out/data/")  # prefixes of a checkpoint's arrays
 
@@ -164,17 +164,12 @@ def read(path: Path) -> LoadedCheckpoint:
     state, moments, facts = read_checkpoint(path)
     base = resume_base(path) if INCOMPLETE in facts else None
     if INCOMPLETE in facts and base is None:
-        rest = _before_any_data(facts["kept"]["source.name"])
+        rest = before_any_data(facts["kept"]["source.name"])
     else:
-        rest = read_resume_state(base or path)
+        rest = read_upgraded(base or path)
     return LoadedCheckpoint(
         path=path, state=state, moments=moments, facts=facts, rest=rest, base=base
     )
-
-
-def _before_any_data(stream: str) -> ResumeState:
-    position = {"stream": stream, "after": -1, "ahead": [], "recent": [], "iterations": 0}
-    return ResumeState(plain={"position": position | {"read_s": 0, "compute_s": 0}, "journal": 0})
 
 
 def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
@@ -281,7 +276,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
         **design_settings(config),
         **({"validation.data": "set"} if config.validation.data else {}),  # its files may move
-        **({RULES: plan.rules} if plan.rules > 1 else {}),
+        RULES: plan.behaviour.rules,
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
@@ -312,7 +307,7 @@ def describe_plugin(plugin: Any) -> Any:
 
 def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
     """Return the plan that continues a checkpoint: with its contract, and under its rules."""
-    plan = with_rules(plan, facts["kept"].get(RULES, 1))
+    plan = with_behaviour(plan, Behaviour(facts["kept"].get(RULES, 1)))
     plan = plan.with_auto_steps(facts.get("auto_steps"))
     return dataclasses.replace(plan, contract=stored_contract(facts))
 
@@ -351,6 +346,7 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
     free |= {"reducer.count"} - now.keys()
+    free.add(RULES)  # the plan has those of the checkpoint
     ensemble = plan.config.source.ensemble
     if not (ensemble and ensemble.is_steered and has_unfit_samples(plan, saved)):
         free |= curriculum.free_keys(now)  # a steered design would not draw its members again
@@ -425,7 +421,7 @@ def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) 
         return 1 if saved is None else saved.position[0]
     plain = saved.rest.plain
     streams = decode_json(saved.rest.arrays["ledger/streams"]) if saved.rest.arrays else []
-    streams += [stream for stream, *_ in plain.get("unnumbered", ())]
+    streams += [stream for stream, *_ in plain["unnumbered"]]
     later = events_reversed(journal, ["stream/reach"], start=plain["journal"])
     reached = [event["value"] for _, event in later]
     return 1 + max([saved.position[0], *map(stream_generation, streams), *reached])
@@ -475,7 +471,7 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     ahead = restore_ledger(
         data.driver.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all
     )
-    for stream, fate, why, boxes in plain.get("unnumbered", ()):
+    for stream, fate, why, boxes in plain["unnumbered"]:
         if stream_generation(stream) < generation:  # the others are read and counted again
             data.driver.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
     data.driver.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
@@ -493,15 +489,6 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     return 0
 
 
-def _statistics(saved: LoadedCheckpoint) -> dict[str, Array]:
-    """Return the state of `BatchStatistics`, which has only one set of moments before format 11."""
-    state = arrays_with_prefix(saved, "statistics")
-    if under(f"{RUNNING}/", state):
-        return state
-    moments = read_checkpoint(saved.base)[1] if saved.base else saved.moments
-    return state | with_prefixes({RUNNING: moments, TRAINED: moments})
-
-
 def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> None:
     data.validator.load_state(arrays_with_prefix(saved, "held_out"))
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
@@ -509,7 +496,7 @@ def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> Non
         saved.rest.plain["feed"],
         {name: batch_from_arrays(arrays, plan.normaliser) for name, arrays in batches.items()},
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(plan.config.parts)],
-        _statistics(saved),
+        arrays_with_prefix(saved, "statistics"),
     )
 
 
@@ -520,7 +507,7 @@ def _start_without_samples(data: DataPath, saved: LoadedCheckpoint, *, is_live: 
         *("the next outputs" if is_live else "the start of the source", saved.facts["step"]),
     )
     data.validator.load_without_samples(arrays_with_prefix(saved, "held_out"))
-    data.feed.statistics.load_state(_statistics(saved))
+    data.feed.statistics.load_state(arrays_with_prefix(saved, "statistics"))
     data.feed.load_without_samples(saved.rest.plain["feed"], data.training.steps)
     data.ingest.in_flight.start_other_windows(rereads=not is_live)
 
@@ -596,7 +583,7 @@ def account_for_replaced_file(driver: DriverContext, saved: LoadedCheckpoint) ->
     unnumbered = driver.ledger.unnumbered
     for key in [key for key in unnumbered if key[0] == stream]:  # these were of the new file
         del unnumbered[key]
-    for name, fate, why, boxes in saved.rest.plain.get("unnumbered", ()):
+    for name, fate, why, boxes in saved.rest.plain["unnumbered"]:
         unnumbered[name, BoxOutcome(fate), why] = boxes
     driver.ledger.forget_reader_counts(stream)
     drop_unfinished_boxes(driver, saved)

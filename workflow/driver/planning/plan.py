@@ -28,6 +28,7 @@ from workflow.config.section import PlugIn
 from workflow.contract import DataContract
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
+from workflow.driver.planning.behaviour import Behaviour
 from workflow.driver.planning.chain_defaults import (
     build_model,
     build_sampler,
@@ -82,11 +83,6 @@ log = logging.getLogger(__name__)
 
 MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
 MAX_GRID_DIMENSIONS = 16
-# Under the rules of version 1, a file's trajectories are held out with a fixed stride,
-# `init_from` takes only the weights by default, and the validation loss is in the units of the
-# statistics. Before version 3, replay is not `fair` (see `learners.replay.Shard`), and the means of
-# the normalisation follow every sample. A resumed run keeps its rules.
-RULES_VERSION = 3
 
 # Modules in which plug-ins given by a bare name are looked up.
 AVERAGING = "workflow.averaging"
@@ -127,7 +123,7 @@ class Plan:
     pretrained: Mapping[str, Any] | None = None  # see `Pretrained.source`
     code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
     contract: DataContract | None = None  # of the run that is resumed
-    rules: int = RULES_VERSION  # under which the run began
+    behaviour: Behaviour = field(default_factory=Behaviour)  # with which the run began
     reordered: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # see `SourceSchema`
     length: RunLength = field(default_factory=RunLength)
     auto_steps: int | None = None  # of a schedule whose length was `auto`
@@ -342,14 +338,14 @@ def _plan(config: Config) -> Plan:
     return built.with_auto_steps(auto_steps)
 
 
-def with_rules(built: Plan, rules: int) -> Plan:
-    """Return the plan of a run that began under this version of the rules."""
-    if rules > 2:
-        return built
-    replay = built.config.replay.model_copy(update={"recent": built.config.replay.least_recent})
-    config = built.config.model_copy(update={"replay": replay})
-    built = replace(built, rules=rules, config=config)
-    if rules > 1:
+def with_behaviour(built: Plan, behaviour: Behaviour) -> Plan:
+    """Return the plan of a run that began with this behaviour."""
+    config = built.config
+    if not behaviour.recent_buffer_grows:
+        replay = config.replay.model_copy(update={"recent": config.replay.least_recent})
+        config = config.model_copy(update={"replay": replay})
+    built = replace(built, behaviour=behaviour, config=config)
+    if behaviour.keeps_pretrained_statistics:
         return built
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     own = adapt_to_pretrained(build_model(config, built.chain), normaliser, by_default=False)

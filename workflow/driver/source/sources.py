@@ -151,7 +151,8 @@ class _BaseSource:
         known = plan.contract.dimensions if plan.contract else {}
         self._layout = self._source.layout
         if self._layout is not None:
-            self._layout = self._layout.expecting(known, strided=plan.rules == 1)
+            strided = not plan.behaviour.varies_held_out_trajectory
+            self._layout = self._layout.expecting(known, strided=strided)
         self.first = first
         self.epoch = first - 1
         self.patience_s = self._source.stream.open_timeout_s

@@ -713,7 +713,7 @@ class InFlight:
         self.order.counts_before_join = not keys
         self._resumed = True
         if position["stream"] == self.stream:
-            self._to_repeat = position.get("fingerprint", [])  # absent from older checkpoints
+            self._to_repeat = position["fingerprint"]
             self._highest = position["after"]
             self._skip_until = position["after"]
             in_ledger = {key.iteration for key in keys if key.stream == self.stream}
@@ -722,8 +722,7 @@ class InFlight:
             if in_ledger and self._recent:
                 self._consumed = {min(in_ledger), self._recent[-1]}
         self.earlier = position["iterations"]
-        if "held_out" in position:  # absent from older checkpoints
-            self._held_out.load_state(position["held_out"])
+        self._held_out.load_state(position["held_out"])
         latest = enumerate(islice(reversed(self._recent), history), 1)
         self._replayed = {number: max(0, self._next_ordinal() - back) for back, number in latest}
         self.read_s = position["read_s"]

@@ -575,7 +575,7 @@ class BatchScheduler:
         """Restore an unused scheduler, with the states of each shard and of the statistics."""
         self.pacing.load_state(state["pacing"])
         self._batches_made = self._batches_before = state["made"]
-        self._repeats_until = state.get("repeats_until", 0)
+        self._repeats_until = state["repeats_until"]
         self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
         for saved in state["prepared"]:
             prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
@@ -589,7 +589,7 @@ class BatchScheduler:
         for server, parts in zip(self._servers, self._groups.members, strict=True):
             contents = with_prefixes({part: shards[part] for part in parts})
             server.load_state(contents)
-            server.rewound = state.get("rewound", False)
+            server.rewound = state["rewound"]
             self._requests.by_reference |= stored.any_stored(contents)
 
     def load_without_samples(self, state: Mapping[str, Any], step: int) -> None:

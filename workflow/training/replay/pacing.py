@@ -101,8 +101,8 @@ class Pacing:
         self.samples = state["samples"]
         self.extra = state["extra"]
         self._start = state["start"]
-        self.after_end = state.get("after_end", 0)  # not in older checkpoints
-        self.has_ended = state.get("has_ended", False)  # the same
+        self.after_end = state["after_end"]
+        self.has_ended = state["has_ended"]
         self._more = state["more"]
         self._spare = state["spare"]
         if self._start is not None and state["batches_per_sample"] != self.batches_per_sample:

@@ -1,0 +1,47 @@
+"""What a run does differently from those of earlier releases, without a setting that says so.
+
+A checkpoint stores one number, `rules`, and a resumed run keeps the behaviour with which it began.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+RULES_VERSION = 3
+
+
+@dataclass(frozen=True)
+class Behaviour:
+    """The meaning of a version of the rules."""
+
+    rules: int = RULES_VERSION
+
+    @property
+    def varies_held_out_trajectory(self) -> bool:
+        """The held-out trajectories of a file do not follow a fixed stride."""
+        return self.rules >= 2
+
+    @property
+    def keeps_pretrained_statistics(self) -> bool:
+        """By default, `init_from` takes the statistics as well as the weights."""
+        return self.rules >= 2
+
+    @property
+    def scores_on_own_scale(self) -> bool:
+        """The validation loss is on the scale of its samples, not on that of the statistics."""
+        return self.rules >= 2
+
+    @property
+    def fair_replay(self) -> bool:
+        """See `fair` of `learners.replay.Shard`."""
+        return self.rules >= 3
+
+    @property
+    def recent_buffer_grows(self) -> bool:
+        """By default, the recent buffer holds a whole output."""
+        return self.rules >= 3
+
+    @property
+    def steady_means(self) -> bool:
+        """The means of the normalisation do not follow every sample."""
+        return self.rules >= 3
