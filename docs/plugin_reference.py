@@ -92,7 +92,7 @@ PLUGINS = {
         "MeanAroundMedian Median MinimumDiameter MultiKrum NearestNeighbourMixing TrimmedMean"
     ),
     "learners.reducers.compression": "HardThreshold",
-    "learners.replay_policies": "ByLoss Everyone Oldest TimeBalanced Uniform",
+    "learners.replay_policies": "ByLoss Everyone Oldest RegimeBalanced TimeBalanced Uniform",
     "learners.supervised": "Supervised",
     "learners.temporal": "CloudFromHistory",
     "learners.torch_optim": "InverseSquareRoot",

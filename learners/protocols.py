@@ -20,6 +20,8 @@ SAMPLE = np.dtype(
         ("drawn", "i8"),  # times sampled into a batch
         ("loss", "f8"),  # estimated loss, NaN if unknown; see learners.replay_policies:ByLoss
         ("tag", "f8"),  # uniform in [0, 1), drawn when the sample leaves the recent buffer
+        ("pace", "f8"),  # this and the next: see workflow.types:Descriptor
+        ("spread", "f8"),
     ]
 )  # per-sample metadata in a replay shard
 
@@ -189,6 +191,14 @@ class AdmissionPolicy(Protocol):
             held: The reservoir's contents.
             lot: Uniform draw from range(n), where n counts all candidates including this one.
         """
+        ...
+
+
+class SetsFraction(Protocol):
+    """An admission policy that changes `replay.replay_fraction` as the stream goes on."""
+
+    def replay_fraction(self, configured: float, kept: float) -> float:
+        """Return the fraction to use while the reservoir has this share of its candidates."""
         ...
 
 

@@ -29,11 +29,12 @@ from learners.protocols import (
     EvictionPolicy,
     ReservoirView,
     SamplingPolicy,
+    SetsFraction,
 )
 from learners.replay_policies import Uniform
 from workflow.abilities.context_arrays import context_of, is_context, with_parameters
 from workflow.abilities.ragged import SHAPES, is_ragged, split
-from workflow.abilities.transform_abilities import Sampler
+from workflow.abilities.transform_abilities import Sampler, supports
 from workflow.arrays import stored
 from workflow.arrays.stored import LOST
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
@@ -310,7 +311,7 @@ class Shard:
         stream, iteration, box = sample.key
         key = self._keys[slot] = Key(stream, int(iteration), int(box))
         self._slots[key] = slot
-        self._about[slot] = (self._seen, sample.time_s, 0, np.nan, 0.0)
+        self._about[slot] = (self._seen, sample.time_s, 0, np.nan, 0.0, *sample.descriptor)
         self._recent.append(slot)
         self._seen += 1
 
@@ -456,7 +457,10 @@ class Shard:
 
     def _replayed_count(self, rng: np.random.Generator) -> int:
         """Return how many samples of a batch should come from the reservoir."""
-        share = self._batch_size * self._fraction
+        fraction = self._fraction
+        if self._candidates > self._reservoir_size and supports(self._keep, SetsFraction):
+            fraction = self._keep.replay_fraction(fraction, self._reservoir_size / self._candidates)
+        share = self._batch_size * fraction
         whole = int(share + 1e-9)
         if self._fair or self._batch_size == 1:
             return whole + int(rng.random() < share - whole)

@@ -23,6 +23,8 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array
 
+GOLDEN = (math.sqrt(5) - 1) / 2
+
 
 @dataclass(frozen=True, kw_only=True)
 class Uniform:
@@ -114,6 +116,54 @@ def _bins(times_s: Array, most: int) -> Array:
 
 
 @dataclass(frozen=True, kw_only=True)
+class RegimeBalanced:
+    """Admit and evict so that a long stream's rare regimes stay in the reservoir.
+
+    The sample with the highest product of three numbers leaves: how many samples have its octave
+    of pace, how many have its octave of spread, and a tag between 0 and 1. The tags follow the
+    golden ratio, so the samples that stay are spread evenly over each regime. As `keep`, the policy
+    also draws more recent samples once most of these cannot stay.
+
+    Attributes:
+        long_fraction: To which `replay_fraction` sinks as the stream outgrows the reservoir.
+    """
+
+    long_fraction: float = 0.6
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.long_fraction <= 1:
+            raise ConfigError(
+                f"RegimeBalanced.long_fraction must be from 0 to 1, got {self.long_fraction}."
+            )
+
+    def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
+        return bool(_surplus(new, held).argmax() < len(held))
+
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
+        return int(_surplus(new, held)[:-1].argmax())
+
+    def replay_fraction(self, configured: float, kept: float) -> float:
+        return min(configured, kept * configured + (1 - kept) * self.long_fraction)
+
+
+def _surplus(new: Any, held: ReservoirView) -> Array:
+    """Rank the held samples and then `new`. The highest one leaves."""
+    numbers, paces, spreads = (np.append(held[c], new[c]) for c in ("number", "pace", "spread"))
+    if np.isnan(paces).all():  # as for particles
+        paces = spreads
+    # With random tags, the few samples of a short phase are often neighbours.
+    tags = (numbers + 1) * GOLDEN % 1
+    return np.asarray(tags * _count_in_octave(paces) * _count_in_octave(spreads))
+
+
+def _count_in_octave(logarithms: Array) -> Array:
+    """Return for each value how many have the same whole part. Unknown ones count together."""
+    whole = np.floor(logarithms)
+    octaves = np.fmax(whole - np.fmin.reduce(whole) + 1, 0).astype(np.intp)
+    return np.asarray(np.bincount(octaves)[octaves])
+
+
+@dataclass(frozen=True, kw_only=True)
 class ByLoss:
     """Sample high-loss samples more often, or evict the sample with the lowest loss.
 
@@ -152,3 +202,8 @@ class ByLoss:
 
     def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         return int(np.nan_to_num(held["loss"], nan=np.inf, posinf=np.inf).argmin())
+
+
+def may_use_descriptors(policy: object) -> bool:
+    """Return whether readers must describe the samples for a policy, as they do for any user's."""
+    return type(policy) not in (Uniform, Everyone, Oldest, TimeBalanced, ByLoss)

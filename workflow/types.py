@@ -192,6 +192,7 @@ class Box:
         domain: The grid that `offset` and `extent` refer to, set by readers if it is known.
         tile: For a tile, (axis, index, number of tiles) of each tiled axis.
         ranges_m: Edges [m] by axis, taken from the particles where no grid gives them.
+        empty_species: Those of which it has no particles, as far as the metadata shows that.
     """
 
     index: int
@@ -204,6 +205,7 @@ class Box:
     ranges_m: Mapping[str, tuple[float, float]] | None = field(
         default=None, compare=False, repr=False
     )
+    empty_species: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
     @property
     def axes(self) -> tuple[str, ...]:
@@ -320,6 +322,21 @@ class FieldSummary(NamedTuple):
     oscillates: bool = False
     trusted: bool = False
     checksum: int = 0
+
+
+class Descriptor(NamedTuple):
+    """What a sample is like, for the replay policies.
+
+    Both numbers are base-2 logarithms, averaged over the channels, or NaN if unknown. Each is the
+    median over the latest outputs of the sample's box, so that one noisy output is no regime.
+
+    Attributes:
+        pace: Of the RMS change since the previous output, for the fields of a time window.
+        spread: Of the standard deviation over the cells, nodes or particles.
+    """
+
+    pace: float = np.nan
+    spread: float = np.nan
 
 
 class Targets(NamedTuple):
@@ -444,6 +461,7 @@ class Sample(_ReadOnlyArrays):
         masked: Whether NaN marks invalid cells of a field, rather than a bad sample.
         fingerprint: That of the frame.
         parameters: Those of the frame.
+        descriptor: Set as it enters replay, if a policy may use it.
     """
 
     stream: str
@@ -455,6 +473,7 @@ class Sample(_ReadOnlyArrays):
     masked: bool = False
     fingerprint: int = field(default=0, repr=False, compare=False)
     parameters: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
+    descriptor: Descriptor = field(default=Descriptor(), repr=False, compare=False)
 
     @property
     def key(self) -> Key:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import pickle
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,9 +15,16 @@ import zarr
 
 from benchmarks.peers.published_replay import FirstSlots
 from learners.replay import Shard
-from learners.replay_policies import ByLoss, Everyone, Oldest, TimeBalanced, Uniform
+from learners.replay_policies import (
+    ByLoss,
+    Everyone,
+    Oldest,
+    RegimeBalanced,
+    TimeBalanced,
+    Uniform,
+)
 from workflow import plugins
-from workflow.types import Box, Sample
+from workflow.types import Box, Descriptor, Sample
 
 COMBINATIONS = {
     "uniform reservoir": {},
@@ -24,6 +32,7 @@ COMBINATIONS = {
     "first in, first out": {"keep": Everyone(), "evict": Oldest()},
     "first in, random out": {"keep": Everyone()},
     "time-balanced": {"keep": TimeBalanced(bins=4), "evict": TimeBalanced(bins=4)},
+    "regime-balanced": {"keep": RegimeBalanced(), "evict": RegimeBalanced()},
     "prioritised": {"draw": ByLoss()},
     "the worst learnt stay": {"keep": Everyone(), "evict": ByLoss(), "draw": ByLoss(power=2.0)},
 }
@@ -35,7 +44,8 @@ POINTS = 3
 def sample(i):
     particles = np.full((POINTS, 2), i, dtype=np.float32)
     arrays = {"particles": particles, "spectrum": particles[0]}
-    return Sample(stream="s", iteration=i, time_s=i * 1e-16, box=BOX, arrays=arrays)
+    made = Sample(stream="s", iteration=i, time_s=i * 1e-16, box=BOX, arrays=arrays)
+    return replace(made, descriptor=Descriptor(pace=-3.0 * (i % 50 > 45), spread=i / 100))
 
 
 SAMPLES = [sample(i) for i in range(400)]
@@ -94,8 +104,8 @@ def test_a_shard_that_was_restored_goes_on_bit_for_bit(choices):
 
 @pytest.mark.medium
 def test_any_keep_goes_with_any_evict_and_any_draw():
-    keeps = [Uniform(), Everyone(), TimeBalanced(bins=4)]
-    evicts = [Uniform(), Oldest(), TimeBalanced(bins=4), ByLoss()]
+    keeps = [Uniform(), Everyone(), TimeBalanced(bins=4), RegimeBalanced()]
+    evicts = [Uniform(), Oldest(), TimeBalanced(bins=4), RegimeBalanced(), ByLoss()]
     for keep, evict, draw in itertools.product(keeps, evicts, [Uniform(), ByLoss(), FirstSlots()]):
         going, restored = (shard({"keep": keep, "evict": evict, "draw": draw}) for _ in range(2))
         go_on(going, 0, 30)
@@ -212,6 +222,51 @@ def test_bins_of_time_share_the_places_however_long_the_run_gets():
         assert len(shares) <= 5
         assert len(held) == 40
     assert shares.max() - shares.min() <= 2
+
+
+def held_of_two_regimes(rare, columns, reservoir):
+    """Offer 1,120 samples, whose other columns are unknown."""
+    made = shard(COMBINATIONS["regime-balanced"], now=1, reservoir=reservoir)
+    for i in range(1121):
+        descriptor = Descriptor(**dict.fromkeys(columns, -70.5 if i in rare else 2.5))
+        made.insert([replace(SAMPLES[0], iteration=i, descriptor=descriptor)])
+    return sorted(iterations(made.contents()["reservoir"]))
+
+
+@pytest.mark.parametrize(
+    ("columns", "root"), [(["pace"], 2), (["spread"], 3), (["pace", "spread"], 3)]
+)
+@pytest.mark.parametrize("rare", [range(40), range(500, 540), range(0, 1120, 28)], ids=str)
+def test_the_share_of_a_regime_is_a_root_of_its_count(columns, root, rare):
+    """The other regime is 27 times as large."""
+    held = held_of_two_regimes(rare, columns, 60)
+    assert sum(i in rare for i in held) == pytest.approx(60 / (1 + 27 ** (1 / root)), abs=2)
+
+
+def test_the_samples_of_a_regime_are_spread_over_it():
+    rare = range(500, 540)
+    held = [i for i in held_of_two_regimes(rare, Descriptor._fields, 24) if i in rare]
+    assert np.diff(held).max() <= 3 * np.diff(held).min()
+
+
+def test_a_stream_that_fits_is_drawn_as_from_a_uniform_reservoir():
+    one, other = (
+        shard(COMBINATIONS[name], reservoir=60, replayed=0.9)
+        for name in ("regime-balanced", "uniform reservoir")
+    )
+    assert go_on(one, 0, 63) == go_on(other, 0, 63)
+
+
+@pytest.mark.parametrize(
+    ("configured", "candidates", "expected"), [(0.9, 24, 0.75), (0.9, 360, 0.61), (0.5, 360, 0.5)]
+)
+def test_a_stream_that_outgrows_the_reservoir_gives_more_recent_samples(
+    configured, candidates, expected
+):
+    made = shard(COMBINATIONS["regime-balanced"], replayed=configured)
+    made.insert(SAMPLES[: candidates + 3])
+    recent = np.mean([made.batch(step, {})[1].from_now for step in range(200)])
+    assert 1 - recent / 6 == pytest.approx(expected, abs=0.02)
 
 
 def test_the_best_learnt_go_first():

@@ -1,6 +1,7 @@
-"""Runs of formats 10 and 11 with twelve boxes and a drifting mean end as they would have unbroken.
+"""Runs of formats 10 to 12 with several boxes end as they would have unbroken.
 
-Format 11 has the statistics of its coming batches, and the rules of version 3.
+Format 11 has the statistics of its coming batches, and the rules of version 3. Format 12 has the
+descriptors of its samples, and holds out fewer outputs.
 """
 
 import json
@@ -16,7 +17,9 @@ from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("version", "name", "rules"), [(10, "boxes", 2), (11, "stored", 3)])
+@pytest.mark.parametrize(
+    ("version", "name", "rules"), [(10, "boxes", 2), (11, "stored", 3), (12, "regimes", 4)]
+)
 def test_a_run_goes_on_under_its_own_rules(tmp_path, monkeypatch, version, name, rules):
     fixture = Path(__file__).with_name(f"checkpoint-format-{version}") / f"{name}.tar.xz"
     with tarfile.open(fixture) as archive:

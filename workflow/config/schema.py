@@ -113,7 +113,8 @@ class ValidationConfig(ConfigSection):
     )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6,
-        description="One in this many outputs is used for validation. `NextStep` "
+        description="One in this many outputs is used for validation, and "
+        "[fewer of a long stream](scores.md#held-out-outputs). `NextStep` "
         "multiplies the default by `history + unroll - 1`.",
     )
     windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
@@ -210,14 +211,16 @@ class ReplayConfig(ConfigSection):
     )
     keep: str | PlugIn = Field(
         "Uniform",
-        description="Admission policy of a full reservoir: `Uniform`, `Everyone` or "
-        "`TimeBalanced`.",
+        description="Admission policy of a full reservoir: `Uniform`, `RegimeBalanced`, "
+        "`Everyone` or `TimeBalanced`.",
     )
     draw: str | PlugIn = Field(
         "Uniform", description="Sampling policy of the reservoir: `Uniform` or `ByLoss`."
     )
     evict: str | PlugIn = Field(
-        "Uniform", description="Eviction policy: `Uniform`, `Oldest`, `TimeBalanced` or `ByLoss`."
+        "Uniform",
+        description="Eviction policy: `Uniform`, `RegimeBalanced`, `Oldest`, `TimeBalanced` "
+        "or `ByLoss`.",
     )
     batches_per_sample: Rate | ReplayRatioRange = Field(
         4.0,

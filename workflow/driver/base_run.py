@@ -117,6 +117,7 @@ class BaseRun(ABC):
             converts=plan.behaviour.scores_on_own_scale,
             batch_size=replay.batch_size,
             cut=plan.cut,
+            preselected=plan.behaviour.holds_out_only_kept,
         )
         self._fixed_set: FixedSet | None = None
         self._pretrained: PretrainedCheck | None = None

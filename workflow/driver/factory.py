@@ -95,6 +95,7 @@ class ActorFactory:
             "shards": self.groups,
             "tiles": self._config.source.tiles,
             "remote": not self.inline,
+            "describes": self._plan.describes_samples,
         }
         if self._config.transforms.plasma_preview and actor_index(name) == 0:
             from producers.survey import PlasmaSurvey

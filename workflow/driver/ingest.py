@@ -65,6 +65,7 @@ def build_ingest(
         silence_s=config.source.stream.idle_timeout_s,
         shards=actors.groups,
         held_out_every=0 if config.validation.data else config.validation.every,
+        held_out_windows=config.validation.windows if plan.behaviour.holds_out_only_kept else None,
         open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),
@@ -76,7 +77,7 @@ def build_ingest(
         check=_contract_check(plan),
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config, inline=inline),
-        choice=BoxChoice.of(config, plan.chain),
+        choice=BoxChoice.of(config, plan.chain, skips_empty=plan.behaviour.skips_empty_boxes),
     )
 
 

@@ -3,13 +3,15 @@
 Boxes take turns in a seeded random order, which is drawn again once all have had a turn. A turn
 lasts for several outputs if samples are made of consecutive ones. The choice comes before the
 assignment to readers, so a box's chance does not depend on its host, nor on which readers are up.
+A box without the particles that the chain needs gives its turn to the next one in the order.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
+from itertools import islice
 
 import numpy as np
 
@@ -35,6 +37,7 @@ class BoxChoice:
         turn: The number of outputs for which a choice lasts.
         reads_first: The first output is read whole, as it may have what is written only once.
         chain: The transforms, which may select boxes themselves.
+        needed: The species and meshes that they read.
     """
 
     per_reader: int
@@ -43,9 +46,12 @@ class BoxChoice:
     turn: int = 1
     reads_first: bool = False
     chain: Sequence[Transform] = ()
+    needed: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, config: Config, chain: Sequence[Transform]) -> BoxChoice | None:
+    def of(
+        cls, config: Config, chain: Sequence[Transform], *, skips_empty: bool = True
+    ) -> BoxChoice | None:
         """Return the choice of a run, or None if it reads all boxes."""
         transforms = config.transforms
         if transforms.boxes_per_actor is None:
@@ -60,6 +66,7 @@ class BoxChoice:
         is_shared = isinstance(build_assignment(transforms.assignment), Broadcast)
         is_divided = config.source.ensemble is None and not is_shared
         keeps_values = any(map(static_records, chain)) or bool(parameter_names(chain))
+        records = chains.required_records(chain) if skips_empty else ()
         return cls(
             per_reader=transforms.boxes_per_actor,
             readers=transforms.count if is_divided else 1,
@@ -67,6 +74,7 @@ class BoxChoice:
             turn=turn,
             reads_first=windows is not None and keeps_values,
             chain=chain,
+            needed=frozenset(record.partition("/")[0] for record in records),
         )
 
     @property
@@ -78,14 +86,24 @@ class BoxChoice:
         """Return whether an output with so many boxes to choose from gets a new choice."""
         return boxes > self.count and ordinal > 0 and not ordinal % self.turn
 
-    def places(self, boxes: int, ordinal: int, member: Member | None) -> list[int]:
+    def places(
+        self, boxes: int, ordinal: int, member: Member | None, empty: Set[int] = frozenset()
+    ) -> list[int]:
         """Return which of so many boxes are read."""
         if boxes <= self.count or (self.reads_first and not ordinal):
             return [*range(boxes)]
         cycle, turn = divmod(ordinal // self.turn, math.ceil(boxes / self.count))
         rng = np.random.default_rng([self.seed, cycle, member.index if member else 0])
-        places = range(turn * self.count, (turn + 1) * self.count)
-        return [*rng.permutation(boxes).take(places, mode="wrap").tolist()]
+        order = np.roll(rng.permutation(boxes), -turn * self.count).tolist()
+        return [*islice((place for place in order if place not in empty), self.count)]
+
+    def empty_places(self, empty_species: Sequence[Set[str]]) -> set[int]:
+        """Return the places of the boxes to pass over, given the `Box.empty_species` of each.
+
+        If all lack particles, none is passed over, so that the chain reports the reason.
+        """
+        empty = {i for i, names in enumerate(empty_species) if not self.needed.isdisjoint(names)}
+        return empty if len(empty) < len(empty_species) else set()
 
     def candidates(self, boxes: Sequence[Box]) -> list[Box]:
         """Return the boxes that the chain has a use for."""

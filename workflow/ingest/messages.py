@@ -26,6 +26,7 @@ from workflow.arrays.stored import Source
 from workflow.contract import DataContract
 from workflow.ingest.chain import measure
 from workflow.ingest.sample_table import SampleTable
+from workflow.ingest.sketches import Sketches
 from workflow.protocols import Normaliser, Transform
 from workflow.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
 from workflow.windows.division import Findings, Outline
@@ -150,6 +151,7 @@ class TransformResult(ReadResult, SampleResult):
     parameters: Mapping[str, float] | None = None  # of that frame
     fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
     outline: Outline | None = None  # of the frames, if several actors hold their time windows
+    sketches: Sketches | None = None  # of the frames or samples, if a replay policy may use them
 
 
 # ---------------------------------------------------------------- time windows

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any
 
-from workflow.types import Box, Member
-from workflow.utils.progressions import Progressions
+from workflow.types import Box
 
 
 class ShardGroups:
@@ -119,50 +118,5 @@ def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict
 
 
 def is_held_out(ordinal: int, every: int) -> bool:
-    """Return whether the n-th iteration is for validation: the middle one of each `every`."""
+    """Return whether the n-th iteration may be held out: the middle one of each `every`."""
     return every > 0 and ordinal % every == every // 2
-
-
-class HeldOutSelector:
-    """Selects validation iterations among those that yield samples.
-
-    A restarted simulation repeats iterations. They keep their earlier selection, so that validation
-    data is never trained on.
-    """
-
-    def __init__(self, every: int) -> None:
-        self.every = every
-        self.seen = 0
-        self.known = Progressions()  # iteration numbers that have been decided
-        self._chosen = Progressions()
-
-    def choose(self, iteration: int, member: Member | None = None) -> bool:
-        """Count an iteration and return whether it is used for validation.
-
-        A member is held out whole; see `workflow.scoring.holdout`.
-        """
-        if member is not None:
-            return member.held_out and self.every > 0
-        if iteration not in self.known and is_held_out(self.seen, self.every):
-            self._chosen.add(iteration)
-        self.known.add(iteration)
-        self.seen += 1
-        return iteration in self._chosen
-
-    def thin(self) -> None:
-        """Release chosen iterations for training, until the rest are `every` apart."""
-        chosen = Progressions()
-        last = -self.every
-        for ordinal, iteration in enumerate(sorted(self.known)):
-            if iteration in self._chosen and ordinal - last >= self.every:
-                chosen.add(iteration)
-                last = ordinal
-        self._chosen = chosen
-
-    def state(self, *, ahead: int) -> dict[str, Any]:
-        """Return checkpoint state, not counting the last `ahead` iterations, which are reread."""
-        return {"seen": self.seen - ahead, "chosen": sorted(self._chosen)}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        self.seen = state["seen"]
-        self._chosen = Progressions(state["chosen"])

@@ -14,8 +14,8 @@ import numpy as np
 
 from workflow.abilities.transform_abilities import static_records
 from workflow.ingest.chain import description as chains
+from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.local.pipeline import DropReport
-from workflow.ingest.partition import HeldOutSelector
 from workflow.protocols import Transform
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
@@ -43,7 +43,7 @@ class SampleCounter:
 
     Args:
         chain: The transforms, which are left unchanged.
-        every: One in this many outputs is for validation; with 0, none. A member is held out whole.
+        every, windows: See `HeldOutSelector`.
         is_ensemble: The members say whether they are held out, unlike the trajectories of files.
 
     Attributes:
@@ -52,12 +52,12 @@ class SampleCounter:
     """
 
     def __init__(
-        self, chain: Sequence[Transform], every: int, *, is_ensemble: bool = False
+        self, chain: Sequence[Transform], every: int, windows: int, *, is_ensemble: bool = False
     ) -> None:
         self.counts = Counts()
         self.uncertain = ""
         self._is_ensemble = is_ensemble
-        self._selector = HeldOutSelector(every)
+        self._selector = HeldOutSelector(every, windows)
         self._windows = copy.deepcopy(chains.time_windows(chain))
         self._filling = chains.history_length(chain)  # outputs until there is a first sample
         self._missing = cache(lambda records: chains.missing_records(chain, records))

@@ -122,6 +122,8 @@ class PageState:
             self._received -= 1
             if event.get("held_out") is True:
                 self._held_out -= int(_number_or_zero(number(event.get("value"))))
+        elif event["event"] == "stream/regime":
+            self._held_out -= as_int(event.get("value")) or 0
         elif event["event"].startswith("frame/"):
             reason, boxes = self._reason(event)
             self._reasons -= Counter({reason: boxes})
@@ -314,6 +316,9 @@ class PageState:
             while self._unread and self._unread[0] <= step:
                 self._unread.popleft()
             self._add("stream/lag", "behind", t, len(self._unread))
+
+    def _held_out_for_regime(self, event: Event, t: float) -> None:
+        self._held_out += as_int(event.get("value")) or 0
 
     def _not_used(self, event: Event, t: float) -> None:
         reason, boxes = self._reason(event)
@@ -545,6 +550,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "producer/start": PageState._producer_starts,
     "producer/iteration": PageState._iteration_produced,
     "stream/iteration": PageState._iteration_received,
+    "stream/regime": PageState._held_out_for_regime,
     "stream/gap": PageState._not_used,
     "frame/dropped": PageState._not_used,
     "frame/lost": PageState._not_used,

@@ -56,8 +56,9 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # self-check, digests of the user's code, and the run's rules; 10 adds the schedule's position and
 # the parameters that were frozen or unfrozen, and admits optimizer state that is nested or not
 # finite, and replay files by node; 11 has the moments of the last batch, with the running ones in
-# the resume state, and adds the length of an `auto` schedule and the simulations' spans of time.
-FORMAT = 11
+# the resume state, and adds the length of an `auto` schedule and the simulations' spans of time;
+# 12 adds the descriptors of samples. See also `workflow.driver.checkpoints.upgrade`.
+FORMAT = 12
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`

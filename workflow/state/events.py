@@ -112,6 +112,7 @@ EVENTS = {
     "stream/bytes": "The size of an output, and how much of it was read, in `terms`.",
     "stream/gap": "So many outputs of a live stream passed before a resume.",
     "stream/iteration": "An output with so many boxes has arrived.",
+    "stream/regime": "An output with so many boxes is held out after all, for its new regime.",
     "stream/no_first_iteration": "The first output is overdue.",
     "stream/no_partner": "A secondary stream is overdue.",
     "stream/reach": "The readers connect to a `stream`, after `waited_s`.",

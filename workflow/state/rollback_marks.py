@@ -9,7 +9,9 @@ from typing import Any
 from workflow.state.journal import REPEAT, STEP_EVENTS, Event, number
 
 ITERATIONS = 512  # the newest ones, whose events can be withdrawn
-COUNTED = frozenset({"stream/iteration", "stream/bytes", "frame/dropped", "frame/lost"})
+COUNTED = frozenset(
+    {"stream/iteration", "stream/regime", "stream/bytes", "frame/dropped", "frame/lost"}
+)
 FIELDS = ("event", "source", "value", "terms", "by", "why", "held_out")  # that readers count
 OF_STEPS = frozenset(STEP_EVENTS)
 

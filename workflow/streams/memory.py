@@ -284,7 +284,8 @@ class MemoryArrival:
     def _box(self, frame: Frame) -> Box:
         counts = _particles(frame.arrays, self._meshes)
         particles = sum(counts.values()) if counts else None
-        return replace(frame.box, domain=self._domain, particles=particles)
+        empty = frozenset(species for species, count in counts.items() if not count)
+        return replace(frame.box, domain=self._domain, particles=particles, empty_species=empty)
 
     def offers(self) -> tuple[str, ...]:
         """Return the names of the records in this iteration."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from workflow import plugins
 from workflow.config.loader import Config, load_config, parse
+from workflow.config.schema import ValidationConfig
 from workflow.driver.planning.chain_defaults import with_chain_defaults
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
@@ -27,7 +28,8 @@ def count_windows(
 ) -> Counts:
     """Return what a `NextStep` makes of outputs that have all its records."""
     stage = plugins.build(dict(next_step), "init")
-    counter = SampleCounter([stage], every or stage.defaults([stage])["validation.every"])
+    every = every or stage.defaults([stage])["validation.every"]
+    counter = SampleCounter([stage], every, ValidationConfig().windows)
     with without_window_warnings():
         for stamp in stamps:
             counter.add(stamp, stage.needs())

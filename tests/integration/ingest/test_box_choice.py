@@ -3,7 +3,9 @@
 from collections import Counter
 
 import numpy as np
+import openpmd_api as io
 import pytest
+import yaml
 
 import billow
 from workflow.cli import main
@@ -130,3 +132,50 @@ def test_check_warns_of_many_small_boxes(caplog, tiles, warns):
 )
 def test_init_limits_many_ranks_and_adds_readers_for_large_ones(ranks, each, expected):
     assert choose_readers(ranks, ranks * each) == expected
+
+
+def write_beam(path, counts):
+    """Write one table of particle patches for each row of `counts`."""
+    series = io.Series(str(path), io.Access.create)
+    rng, scalar = np.random.default_rng(0), io.Mesh_Record_Component.SCALAR
+    for step, own in enumerate(counts):
+        beam = series.iterations[step].particles["beam"]
+        for axis in "xyz":
+            values = rng.normal(size=own.sum()).astype("f4")
+            beam["momentum"][axis].reset_dataset(io.Dataset(values.dtype, values.shape))
+            beam["momentum"][axis].store_chunk(values)
+        patches = beam.particle_patches
+        for column, values in (
+            (patches["numParticles"][scalar], own),
+            (patches["numParticlesOffset"][scalar], own.cumsum() - own),
+            (patches["offset"]["x"], np.arange(len(own), dtype="u8")),
+            (patches["extent"]["x"], np.ones_like(own)),
+        ):
+            column.reset_dataset(io.Dataset(values.dtype, values.shape))
+            for rank, value in enumerate(values):
+                column.store(rank, value)
+        series.iterations[step].close()
+    series.close()
+
+
+@pytest.mark.medium
+def test_the_boxes_of_a_moving_beam_are_read_instead_of_the_empty_ones(tmp_path, capsys):
+    counts = np.zeros((12, 128), "u8")
+    for step, own in enumerate(counts):
+        own[5 * step : 5 * step + 2] = 300
+    write_beam(tmp_path / "beam.bp5", counts)
+    assert main(["init", "--from", str(tmp_path / "beam.bp5")]) == 0
+    settings = yaml.safe_load(capsys.readouterr().out)
+    settings["replay"]["batches_per_sample"] = 0.5
+    assert settings["transforms"]["boxes_per_actor"] == 16
+    run = billow.run(settings, inline=True, out=tmp_path / "run")
+    assert run.summary["samples"] + run.summary["held_out_samples"] == np.count_nonzero(counts)
+    assert run.summary["samples"] == billow.check(settings)["samples"]
+
+
+def test_boxes_with_particles_have_the_same_chance_wherever_they_lie():
+    choice, filled = BoxChoice(per_reader=4, readers=1, seed=0), {*range(100, 110), 3, 200}
+    empty = {*range(256)} - filled
+    turns = Counter(p for ordinal in range(6400) for p in choice.places(256, ordinal, None, empty))
+    assert turns.keys() == filled
+    assert [*turns.values()] == pytest.approx([6400 * 4 / 12] * 12, rel=0.1)

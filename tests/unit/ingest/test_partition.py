@@ -3,6 +3,7 @@
 from collections import Counter
 
 from workflow.ingest import partition
+from workflow.ingest.holding_out import HeldOutSelector
 
 
 def test_every_shard_sees_every_box_and_equally_often():
@@ -38,7 +39,7 @@ def test_one_iteration_of_every_few_is_held_out():
 
 def test_iterations_that_come_again_stay_held_out_or_not():
     """The simulation died after 50 iterations, and began again with other numbers in between."""
-    held_out = partition.HeldOutSelector(5)
+    held_out = HeldOutSelector(5)
     first = {number: held_out.choose(number) for number in range(0, 100, 2)}
     assert sum(first.values()) == 10
     again = {number: held_out.choose(number) for number in range(100)}
@@ -47,7 +48,7 @@ def test_iterations_that_come_again_stay_held_out_or_not():
 
 
 def test_a_resumed_run_holds_out_what_it_had():
-    held_out, resumed = partition.HeldOutSelector(5), partition.HeldOutSelector(5)
+    held_out, resumed = HeldOutSelector(5), HeldOutSelector(5)
     chosen = [held_out.choose(number) for number in range(33)]
     resumed.load_state(held_out.state(ahead=3))
     assert [resumed.choose(number) for number in range(30, 33)] == chosen[30:]

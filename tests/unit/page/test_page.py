@@ -131,6 +131,15 @@ def test_lag_counts_what_was_simulated_and_has_not_come(tmp_path):
     assert everywhere(run.charts["stream/lag"])["curves"][0]["y"] == [1, 2, 3, 1]
 
 
+def test_an_output_that_is_held_out_for_its_regime_counts_until_it_is_withdrawn(tmp_path):
+    run = PageState(tmp_path)
+    run.take(event("stream/iteration", step=20, value=4, held_out=False))
+    late = event("stream/regime", step=20, value=4)
+    for change, in_flight in ((run.take, 0), (run.withdraw, 4)):
+        change(late)
+        assert dict(run.news(0, 0.0)["ledger"]["parts"])["in flight"] == in_flight
+
+
 def test_what_a_simulation_computes_once_more_is_counted_and_drawn_once(tmp_path):
     """Resumed, it begins at its first iteration; another epoch is another simulation."""
     run = PageState(tmp_path)

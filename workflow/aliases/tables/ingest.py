@@ -33,7 +33,7 @@ NAMES: dict[str, str] = {
     "workflow.ingest.cursor:size_of": "transferred_bytes",
     "workflow.ingest.in_flight:Iteration": "workflow.compat.adapters.ingest:Iteration",
     "workflow.ingest.in_flight:UnderWay": "workflow.compat.adapters.ingest:UnderWay",
-    "workflow.ingest.partition:HeldOut": "HeldOutSelector",
+    "workflow.ingest.partition:HeldOut": "workflow.ingest.holding_out:HeldOutSelector",
     "workflow.ingest.partition:parts_to_learners": "assign_micro_batches",
     "workflow.ingest.readers:Reader": "workflow.compat.adapters.flags:Reader",
     "workflow.ingest.readers:ask_for_data": "workflow.compat.adapters.ingest:ask_for_data",

@@ -481,8 +481,7 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
         _restore_samples(data, plan, saved)
     data.training.load_state(plain["training"])
     data.ingest.in_flight.resume(position, history=chains.history_length(plan.chain))
-    if (ordered := data.ingest.in_flight.ordered) is not None:
-        ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
+    data.ingest.in_flight.load_ordered_state(saved.rest.arrays)
     if not saved.unfit_samples:
         return _discard_damaged(data, saved, shards=plan.config.parts)
     _start_without_samples(data, saved, is_live=is_external_live_stream(plan))

@@ -57,7 +57,7 @@ class DataSnapshot:
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]  # see `data_state`
     nodes: Mapping[str, Any] = field(default_factory=dict)  # references to the states of reducers
-    windows: Callable[[], Mapping[str, Array]] = dict  # returns the time windows' state
+    ordered: Callable[[], Mapping[str, Array]] = dict  # see `InFlight.ordered_state`
     wait_s: float = 0.0  # how long training paused
     waiting: set[ActorFuture | str] = field(default_factory=set)  # what has yet to arrive
 
@@ -70,9 +70,8 @@ class DataSnapshot:
             groups[f"batches/{name}"] = batch_to_arrays(fetch(batch))
         groups["statistics"] = self.statistics
         groups["held_out"] = self.held_out
-        groups["windows"] = self.windows()
         groups["ledger"] = self.ledger
-        return with_prefixes(groups)
+        return {**with_prefixes(groups), **self.ordered()}
 
 
 Snapshot = TypeVar("Snapshot", bound=DataSnapshot)
@@ -204,7 +203,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
                 statistics=replay.statistics,
                 ledger=LedgerTable().of(self._data.driver.ledger),
                 held_out=self._data.validator.state(),
-                windows=replay.windows,
+                ordered=replay.ordered,
                 plain={**data_state(self._data, replay), **self._totals()},
             )
             snapshot = self._extend(data, final=final)
@@ -216,7 +215,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
             self._expect(snapshot, server, self._timeout_s)
 
     def _take_replay(self, step: int) -> ReplaySnapshot:
-        return self._feed.take_snapshot(step, self._data.ingest.in_flight.windows_state())
+        return self._feed.take_snapshot(step, self._data.ingest.in_flight.ordered_state())
 
     def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""

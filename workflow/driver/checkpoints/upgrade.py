@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from workflow.ingest.partition import HeldOutSelector
+import numpy as np
+
+from workflow.ingest.holding_out import HeldOutSelector
 from workflow.state.checkpoint import ResumeState, read_checkpoint, read_metadata, read_resume_state
 from workflow.training.replay.statistics import RUNNING, TRAINED
 from workflow.types import Array
@@ -90,6 +92,16 @@ def _to_format_11(stored: _Stored) -> None:
     stored.arrays.update(with_prefixes({"statistics": with_prefixes(groups)}))
 
 
+def _to_format_12(stored: _Stored) -> None:
+    """Samples had no descriptors."""
+    stored.plain["position"]["held_out"].update(regimes=[], emptied_at=0)
+    for name, tags in under("replay/", stored.arrays).items():
+        if name.endswith("/about/tag"):
+            for column in ("pace", "spread"):
+                unknown = np.full(len(tags), np.nan)
+                stored.arrays[f"replay/{name.removesuffix('tag')}{column}"] = unknown
+
+
 STEPS: Mapping[int, Callable[[_Stored], None]] = {
     2: _to_format_2,
     4: _to_format_4,
@@ -97,4 +109,5 @@ STEPS: Mapping[int, Callable[[_Stored], None]] = {
     8: _to_format_8,
     10: _to_format_10,
     11: _to_format_11,
+    12: _to_format_12,
 }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-RULES_VERSION = 3
+RULES_VERSION = 4
 
 
 @dataclass(frozen=True)
@@ -45,3 +45,13 @@ class Behaviour:
     def steady_means(self) -> bool:
         """The means of the normalisation do not follow every sample."""
         return self.rules >= 3
+
+    @property
+    def holds_out_only_kept(self) -> bool:
+        """See `workflow.ingest.holding_out`. Otherwise every candidate is held out."""
+        return self.rules >= 4
+
+    @property
+    def skips_empty_boxes(self) -> bool:
+        """`transforms.boxes_per_actor` chooses among the boxes that have particles."""
+        return self.rules >= 4

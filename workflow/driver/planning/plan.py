@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from learners.replay_policies import may_use_descriptors
 from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import supports
@@ -61,6 +62,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
 from workflow.ingest.box_choice import BoxChoice
+from workflow.ingest.holding_out import count_held_out
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -152,6 +154,11 @@ class Plan:
         of_output = math.ceil((self.boxes_read or 1) / self.config.parts)
         of_batch = math.ceil(replay.batch_size * (1 - replay.replay_fraction))
         return replay.reservoir + (replay.recent or max(replay.least_recent, of_output, of_batch))
+
+    @property
+    def describes_samples(self) -> bool:
+        """Whether readers sketch their frames; see `workflow.ingest.descriptors`."""
+        return any(map(may_use_descriptors, (self.keep, self.draw, self.evict)))
 
     @property
     def lag(self) -> int:
@@ -502,8 +509,7 @@ def _check_training(config: Config, schema: SourceSchema) -> None:
     """Check that a source of known length is long enough for one training step."""
     if schema.iterations is None or schema.boxes is None or config.source.ensemble is not None:
         return
-    every = config.validation.every
-    held_out = len(range(every // 2, schema.iterations, every))  # as in partition.is_held_out
+    held_out = count_held_out(schema.iterations, config.validation.every, config.validation.windows)
     trained_on = schema.iterations - (0 if config.validation.data else held_out)
     check_pacing(config, trained_on * schema.boxes)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -96,7 +96,9 @@ class _Tally:
 
     def __init__(self, config: Config, chain: Sequence[Transform]) -> None:
         every = 0 if config.validation.data else config.validation.every
-        self.counter = SampleCounter(chain, every, is_ensemble=config.source.ensemble is not None)
+        self.counter = SampleCounter(
+            chain, every, config.validation.windows, is_ensemble=config.source.ensemble is not None
+        )
         self.pacing = make_pacing(config)
         self.samples = 0
         self._config = config
@@ -110,7 +112,11 @@ class _Tally:
             ordinal = self.counter.ordinal(output.stamp)
             if self._choice.begins_turn(len(boxes), ordinal):
                 self.counter.end_windows(output.stamp)
-            places = self._choice.places(len(boxes), ordinal, output.stamp.member)
+            empty: Set[int] = frozenset()
+            if not source.tile_count:
+                lacking = [output.empty_species.get(box, frozenset()) for box in boxes]
+                empty = self._choice.empty_places(lacking)
+            places = self._choice.places(len(boxes), ordinal, output.stamp.member, empty)
             boxes = [boxes[place] for place in places]
         if not self.counter.add(output.stamp, output.records):
             return

@@ -21,7 +21,7 @@ from workflow.arrays import scans
 from workflow.arrays.ranges import Draw
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
-from workflow.ingest import partition
+from workflow.ingest import partition, sketches
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.contracts import FrameDescriber
@@ -75,6 +75,7 @@ class TransformActor:
         survey: Computes the plasma preview, if given. It occasionally reads whole iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
         remote: Whether results are serialised, so that they can be views of the reader's memory.
+        describes: Whether to return the sketches of the frames.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class TransformActor:
         survey: Survey | None = None,
         tiles: Tiles | None = None,
         remote: bool = False,
+        describes: bool = False,
     ) -> None:
         self.name = name
         self._cursor = StreamCursor(name, make_reader, tiles, chain)
@@ -102,6 +104,7 @@ class TransformActor:
         self._groups = windows or partition.ShardGroups.of(shards)
         self._divides_frames = windows is not None and len(windows) > 1
         self._remote = remote
+        self._describes = describes
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._weight_records = [
@@ -334,6 +337,11 @@ class TransformActor:
                 by_group[self._groups.group_for(made.box.index, request.shards)].append(made)
             else:
                 packs[-1].append(made)
+        if self._describes:
+            fields = chains.field_arrays(self._chain)
+            result.sketches = sketches.joined(
+                sketches.sketch(made, fields) for group in packs for made in group
+            )
         if self._divides_frames:
             result.outline = Outline.of(
                 [f for group in packs for f in group if isinstance(f, Frame)]

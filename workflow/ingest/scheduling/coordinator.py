@@ -86,7 +86,7 @@ class IngestCoordinator:
         live: Whether unread data disappears with the producer, as it does over SST.
         silence_s: Time without progress after which the stream counts as stalled.
         shards: The replay shards, or their number if each has its own server.
-        held_out_every: One in this many iterations is used for validation; with 0, none.
+        held_out_every, held_out_windows: See `HeldOutSelector`.
         open_deadline_s: Timeout for opening the stream.
         describe_producer: Returns the producer's status, for error messages.
         secondary_streams: The streams to join with the main stream.
@@ -130,6 +130,7 @@ class IngestCoordinator:
         has_spectra: bool = False,
         backlog: bool = False,
         choice: BoxChoice | None = None,
+        held_out_windows: int | None = None,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -155,6 +156,7 @@ class IngestCoordinator:
             transforms=transforms,
             shards=groups,
             held_out_every=held_out_every,
+            held_out_windows=held_out_windows,
             foreign=foreign,
             joins_streams=bool(secondary_streams),
             ordered=ordered,

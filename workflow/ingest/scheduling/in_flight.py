@@ -1,6 +1,6 @@
 """Track iterations from their assignment to readers until their samples are ready.
 
-    assign ─▶ record_transformed ─▶ contract ─▶ time window ─▶ move stored frames ─▶ ready
+    assign ─▶ record_transformed ─▶ contract ─▶ descriptors ─▶ time window ─▶ move frames ─▶ ready
 
 A box is pending until one of its readers returns a result. If no such reader is left, it is counted
 as lost, with the reason. Iterations without pending boxes are released oldest first, so the order
@@ -25,11 +25,13 @@ from workflow.config.schema import TransformsConfig
 from workflow.contract import DataContract
 from workflow.contract.ranges import widened
 from workflow.errors import ConfigError
-from workflow.ingest import assignments, partition
+from workflow.ingest import assignments, partition, sketches
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
+from workflow.ingest.descriptors import SketchHistory
+from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.messages import (
     IterationInfo,
     Pack,
@@ -48,6 +50,7 @@ from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import OVER_LIMIT, ByteCounts, Ledger
 from workflow.types import Array, Box, Dropped, Key
+from workflow.utils.prefixes import under, with_prefixes
 from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
@@ -90,7 +93,7 @@ class InFlight:
         assignment: Assigns the boxes of an iteration to the readers.
         transforms: The prefetch limit, and the limit of boxes per actor.
         shards: The replay shards, or their number if each has its own server.
-        held_out_every: One in this many iterations is used for validation; with 0, none.
+        held_out_every, held_out_windows: See `HeldOutSelector`.
         foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
         joins_streams: Whether boxes need records from secondary streams.
         ordered: The stages from the time window on, if the chain has one.
@@ -126,6 +129,7 @@ class InFlight:
         transforms: TransformsConfig,
         shards: int | partition.ShardGroups,
         held_out_every: int,
+        held_out_windows: int | None = None,
         foreign: bool = False,
         joins_streams: bool = False,
         ordered: OrderedStages | None = None,
@@ -148,7 +152,8 @@ class InFlight:
         servers = partition.ShardGroups.of(shards)
         self.groups = servers if ordered is None else ordered.holders
         self.shards = servers.shards
-        self._held_out = partition.HeldOutSelector(held_out_every)
+        self._held_out = HeldOutSelector(held_out_every, held_out_windows)
+        self._history = SketchHistory()
         self._foreign = foreign
         self.joins_streams = joins_streams
         self.ordered = ordered
@@ -379,7 +384,8 @@ class InFlight:
         if choice is None:
             return info.boxes, False
         boxes = choice.candidates(info.boxes)
-        places = choice.places(len(boxes), ordinal, info.member)
+        empty = choice.empty_places([box.empty_species for box in boxes])
+        places = choice.places(len(boxes), ordinal, info.member, empty)
         return [boxes[place] for place in places], choice.begins_turn(len(boxes), ordinal)
 
     def _deal(
@@ -613,6 +619,8 @@ class InFlight:
         """
         if iteration.description is not None:
             self._compare(iteration, iteration.description)
+        if iteration.history_before is None:
+            self._describe(iteration)
         packs = iteration.packs
         if self.ordered is not None:
             if iteration.windowed is None:
@@ -627,6 +635,24 @@ class InFlight:
             iteration.moves = Moves(self.release_finished)
         else:
             iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
+
+    def _describe(self, iteration: InFlightIteration) -> None:
+        """Give an iteration its descriptors, and hold it out if validation lacks its regime."""
+        iteration.history_before = self._history
+        if new := sketches.joined(iteration.sketches):
+            self._history, iteration.descriptors = self._history.after(new, iteration.member)
+        if iteration.member is not None or iteration.held_out is None:
+            return
+        regime = iteration.regime = iteration.descriptors and iteration.descriptors.regime()
+        held_out = self._held_out.confirm(iteration.number, regime.octave if regime else None)
+        if held_out and not iteration.held_out:
+            iteration.held_out = True
+            self._journal.write(
+                "stream/regime",
+                step=iteration.number,
+                value=len(iteration.shards),
+                stream=self.stream,
+            )
 
     def _compare(self, iteration: InFlightIteration, description: DataContract) -> None:
         """Drop an iteration that does not fit the contract; raise if a resume begins with one."""
@@ -693,13 +719,20 @@ class InFlight:
         contract = replace(self._check.contract, ranges=self._ranges)
         return contract.including(self.ordered.windows.contract()) if self.ordered else contract
 
-    def windows_state(self) -> Callable[[], Mapping[str, Array]]:
-        """Return a function that gives the state of the time windows at the present `position`."""
-        if self.ordered is None:
-            return dict
-        ahead = [*self.ready, *self.pending()]
-        windowed = ahead[0].windowed if ahead else None
-        return (windowed and windowed.before) or self.ordered.state()
+    def ordered_state(self) -> Callable[[], Mapping[str, Array]]:
+        """Return a function that gives the "windows" and "sketches" at the present `position`."""
+        first = next(iter([*self.ready, *self.pending()]), None)
+        history = (first and first.history_before) or self._history
+        windows: Callable[[], Mapping[str, Array]] = dict
+        if self.ordered is not None:
+            windows = (first and first.windowed and first.windowed.before) or self.ordered.state()
+        return lambda: with_prefixes({"windows": windows(), "sketches": history.state()})
+
+    def load_ordered_state(self, arrays: Mapping[str, Array]) -> None:
+        """Restore an `ordered_state`."""
+        self._history = SketchHistory.from_state(under("sketches/", arrays))
+        if self.ordered is not None:
+            self.ordered.windows.load_state(under("windows/", arrays))
 
     def resume(self, position: Mapping[str, Any], *, history: int) -> None:
         """Continue after a saved position, once the ledger is restored.
@@ -735,7 +768,10 @@ class InFlight:
             rereads: Whether the source starts again from its first iteration.
         """
         self._held_out.thin()
+        self._history = SketchHistory()
         if self.ordered is not None:
             self.ordered.windows.forget_outputs()
         if rereads:
             self.earlier = 0
+        else:
+            self._held_out.start_again()

@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
+from workflow.ingest.descriptors import Descriptors, Regime, SketchHistory
 from workflow.ingest.messages import Pack, TransformRequest, TransformResult
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import SampleTable, boxes_in
 from workflow.ingest.scheduling.mover import Moves
 from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
+from workflow.ingest.sketches import Sketches
 from workflow.state.box_sets import BoxSet
 from workflow.state.ledger import ByteCounts
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
@@ -50,6 +52,10 @@ class InFlightIteration:
     made: BoxSet = field(default_factory=BoxSet)  # the boxes that gave a sample
     tables: list[SampleTable] = field(default_factory=list)  # of those samples
     outlines: list[Outline | None] = field(default_factory=list)  # of each call's frames
+    sketches: list[Sketches | None] = field(default_factory=list)  # the same
+    history_before: SketchHistory | None = None  # set with the next two, in stream order
+    descriptors: Descriptors | None = None
+    regime: Regime | None = None
     copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
     secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
     assigned_at: float = field(default_factory=lambda: time.monotonic())
@@ -111,6 +117,7 @@ class InFlightIteration:
         self.made |= keys
         self.tables.append(result.made)
         self.outlines.append(result.outline)
+        self.sketches.append(result.sketches)
         first = Key(self.stream, self.number, result.made.boxes[0])
         place = bisect(self.first_keys, first)
         self.first_keys.insert(place, first)
@@ -135,6 +142,7 @@ class InFlightIteration:
         self.made = BoxSet.of_iteration(self.stream, self.number, boxes_in(tables))
         self.tables = tables
         self.outlines = []
+        self.sketches = []
         self.packs = packs
 
     def remove_reader(self, reader: str) -> list[Box]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -55,10 +56,12 @@ class ListedOutput(NamedTuple):
     stamp: Stamp
     records: tuple[str, ...]
     boxes: int
+    empty_species: Mapping[int, frozenset[str]] = {}  # by box, for those that have any
 
     @classmethod
     def of(cls, read: Iteration) -> ListedOutput:
-        return cls(Stamp.of(read), read.offers(), len(read.boxes))
+        empty = {box.index: box.empty_species for box in read.boxes if box.empty_species}
+        return cls(Stamp.of(read), read.offers(), len(read.boxes), empty)
 
 
 @dataclass

@@ -104,11 +104,9 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
     all_counted = bool(parts) and set(contents.species()) <= parts.keys()
     grids = tuple(lattice.domain() for _, lattice in meshes.on_grid())
-    counts = None
-    if all_counted:
-        counts = tuple(sum(n for _, n in own) for own in zip(*parts.values(), strict=True))
+    counts = tuple((kind, tuple(n for _, n in own)) for kind, own in parts.items())
     domain = _cached_domain(tuple(spans), axes, grids)
-    boxes = _boxes(tuple(spans), domain, tuple(named), counts)
+    boxes = _boxes(tuple(spans), domain, tuple(named), counts, all_counted)
     return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
 
 
@@ -117,7 +115,8 @@ def _boxes(
     spans: tuple[Span, ...],
     domain: Domain | None,
     hosts: tuple[str, ...],
-    counts: tuple[int, ...] | None,
+    counts: tuple[tuple[str, tuple[int, ...]], ...],
+    all_counted: bool,
 ) -> SharedBoxes:
     return SharedBoxes(
         Box(
@@ -126,10 +125,17 @@ def _boxes(
             extent=extent,
             domain=domain,
             host=hosts[i] or None,
-            particles=None if counts is None else counts[i],
+            particles=sum(own[i] for _, own in counts) if all_counted else None,
+            empty_species=_names(*(kind for kind, own in counts if not own[i])),
         )
         for i, (offset, extent) in enumerate(spans)
     )
+
+
+@lru_cache(maxsize=64)
+def _names(*species: str) -> frozenset[str]:
+    """Return one object for all boxes, so that their message has it only once."""
+    return frozenset(species)
 
 
 def find_domain(

@@ -21,6 +21,7 @@ from typing import Any
 
 from workflow.arrays import stored
 from workflow.errors import BillowError, PayloadLost
+from workflow.ingest.holding_out import HeldOutLists
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import boxes_in, moments_by_box
 from workflow.ingest.scheduling.iteration import InFlightIteration
@@ -277,6 +278,8 @@ class BatchScheduler:
             shards = self._enter(iteration)
             insertion.samples.update(map(self._groups.group_of.__getitem__, shards))
             insertion.shards[iteration.stream, iteration.number] = iteration.shards
+            if iteration.descriptors is not None:
+                insertion.descriptors[iteration.stream, iteration.number] = iteration.descriptors
             for pack in iteration.packs:
                 for group, samples in pack.items():
                     insertion.packs.setdefault(group, []).append(samples)
@@ -297,7 +300,7 @@ class BatchScheduler:
 
     def _hold_out(self, iteration: InFlightIteration) -> None:
         lists = [samples for pack in iteration.packs for samples in pack.values()]
-        self._after_snapshot(partial(self.held_out.append, lists))
+        self._after_snapshot(partial(self.held_out.append, HeldOutLists(lists, iteration.regime)))
         self._ledger.held_out(iteration.made)
 
     def _enter(self, iteration: InFlightIteration) -> list[int]:
@@ -496,13 +499,13 @@ class BatchScheduler:
         return not (self._requests.unsent or self._dispatcher.waits_for(set(self.servers)))
 
     def take_snapshot(
-        self, step: int, windows: Callable[[], Mapping[str, Array]]
+        self, step: int, ordered: Callable[[], Mapping[str, Array]]
     ) -> ReplaySnapshot:
         """Take the snapshot for a checkpoint, and keep it until `release_snapshot`.
 
         Args:
             step: That of the checkpoint. The shards must have replied to all calls.
-            windows: Returns the time windows' state before the next iteration to be inserted.
+            ordered: The `InFlight.ordered_state` before the next iteration to be inserted.
         """
         self.release_snapshot()
         states = {
@@ -519,7 +522,7 @@ class BatchScheduler:
             moments=moments,
             statistics=self.statistics.state(trained, coming),
             scheduler=self.state(step),
-            windows=windows,
+            ordered=ordered,
             restorations=self._restorations(),
         )
         return self._snapshot

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from workflow.abilities.transform_abilities import supports
 from workflow.arrays.stored import Source
 from workflow.errors import PayloadLost
+from workflow.ingest.descriptors import Descriptors
 from workflow.ingest.detached import attached
 from workflow.protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
@@ -34,9 +35,15 @@ class DrawsEvenly(Protocol):
 
 @dataclass
 class InsertOrder:
-    """Asks to insert the next list of samples. `shards` is by stream and iteration, then by box."""
+    """Asks to insert the next list of samples. Both mappings are by stream and iteration."""
 
     shards: Mapping[tuple[str, int], Mapping[int, int]]
+    descriptors: Mapping[tuple[str, int], Descriptors] = field(default_factory=dict)
+
+    def described(self, sample: Sample) -> Sample:
+        """Return a sample with its descriptor."""
+        known = self.descriptors.get((sample.stream, sample.iteration))
+        return sample if known is None else replace(sample, descriptor=known.of(sample.box.index))
 
     def shard_of(self, key: Key) -> int:
         """Return the shard that gets a sample."""
@@ -312,7 +319,7 @@ class ShardServer:
         """Give these shards their samples and update `fills`. Return the errors by shard."""
         by_shard: dict[int, list[Sample]] = defaultdict(list)
         for sample in samples:
-            by_shard[order.shard_of(sample.key)].append(sample)
+            by_shard[order.shard_of(sample.key)].append(order.described(sample))
         lost = {}
         for part in sorted(by_shard.keys() & parts):
             try:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from workflow.ingest.descriptors import Descriptors
 from workflow.protocols import BatchLoss
 from workflow.runtime.executor import RefItem, RefItems
 from workflow.state.box_sets import BoxSet
@@ -132,15 +133,17 @@ class Insertion:
         packs: Their lists, by group of shards; see `workflow.ingest.detached.fetch_list`.
         samples: Their number, by group.
         shards: The shard of each box, by stream and iteration.
+        descriptors: The same for their descriptors, if the readers have made sketches.
     """
 
     packs: dict[int, list[Any]] = field(default_factory=dict)
     samples: Counter[int] = field(default_factory=Counter)
     shards: dict[tuple[str, int], Mapping[int, int]] = field(default_factory=dict)
+    descriptors: dict[tuple[str, int], Descriptors] = field(default_factory=dict)
 
     def order(self) -> InsertOrder:
         """Return its entry for `ShardServer.serve`."""
-        return InsertOrder(self.shards)
+        return InsertOrder(self.shards, self.descriptors)
 
 
 @dataclass(frozen=True)

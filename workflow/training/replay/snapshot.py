@@ -28,7 +28,7 @@ class ReplaySnapshot:
         moments: The normalisation statistics of the step before.
         statistics: The result of `BatchStatistics.state`.
         scheduler: The result of `BatchScheduler.state`.
-        windows: Returns the time windows' state.
+        ordered: See `InFlight.ordered_state`.
         restorations: How often the servers had been restored.
         inserted: The iterations that have entered replay since, without their samples.
         deferred: Their effects on the rest of the checkpoint, which wait until that is taken.
@@ -40,7 +40,7 @@ class ReplaySnapshot:
     moments: Mapping[str, Array]
     statistics: Mapping[str, Array]
     scheduler: Mapping[str, Any]
-    windows: Callable[[], Mapping[str, Array]]
+    ordered: Callable[[], Mapping[str, Array]]
     restorations: int
     inserted: list[InFlightIteration] = field(default_factory=list)
     deferred: list[Callable[[], object]] = field(default_factory=list)

@@ -1,15 +1,15 @@
 """Validation samples from across the simulation, which are never trained on.
 
-A window is one held-out iteration. The length of a simulation is unknown, so whenever there are too
-many windows, every other one is discarded and the admission rate is halved. Windows stay evenly
-spaced and the first is always kept. Their contents never change, so losses are comparable
-throughout a run.
+A window is one held-out iteration; see `workflow.ingest.holding_out`. If there is one too many, the
+window with the closest neighbours is discarded, unless it is the only one of its regime. The first
+is always kept. Their contents never change, so losses are comparable throughout a run.
 
 If a window has no room for all boxes, successive windows take different ones; see `rotate`. Losses
 of one window can be compared between steps, but those of two windows may be of different boxes.
 
-In an ensemble, a window is one held-out member. It fills while the member runs. Its outputs are
-thinned in the same way, and also take turns over the boxes. The members so far share all the room.
+In an ensemble, a window is one held-out member. It fills while the member runs. Whenever there are
+too many members, or outputs of one, every other is discarded and the admission rate is halved. The
+outputs also take turns over the boxes. The members so far share all the room.
 
 A fixed validation set is a single window.
 """
@@ -29,7 +29,9 @@ import numpy as np
 from workflow.abilities.ragged import SHAPES, join, split
 from workflow.arrays import stored
 from workflow.errors import CheckpointError, PayloadLost
+from workflow.ingest.descriptors import Regime
 from workflow.ingest.detached import fetch_list
+from workflow.ingest.holding_out import HeldOutLists
 from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import Executor
@@ -52,10 +54,12 @@ class HeldOutWindow:
     Attributes:
         samples: Those that are kept.
         turn: With which `rotate` selects among them; None in checkpoints that predate rotation.
+        regime: The octave of its `Regime`, if that is known.
     """
 
     samples: tuple[Sample, ...]
     turn: int | None = None
+    regime: int | None = None
 
     def select(self, most: int) -> tuple[Sample, ...]:
         """Return up to `most` samples, the same on every call."""
@@ -75,7 +79,7 @@ class HeldOutWindows:
     `ragged` samples are joined instead of stacked; see `abilities.ragged`. `history` is the number
     of input frames of a time window. For `model` and `converts`, see `ScoreScale`. A network gets
     `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a held-out sample the
-    size of a training sample.
+    size of a training sample. Unless iterations are `preselected`, they are thinned like members.
     """
 
     def __init__(
@@ -91,6 +95,7 @@ class HeldOutWindows:
         batch_size: int = EVALUATION_SAMPLES,
         gathered: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
+        preselected: bool = False,
     ) -> None:
         self._limit = windows
         self._keep = keep
@@ -101,6 +106,7 @@ class HeldOutWindows:
         self.scale = ScoreScale(normaliser, model, history, converts=converts)
         self._gathered = gathered
         self._cut = cut
+        self._preselected = preselected
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride = 1  # one in so many held-out iterations becomes a window
         self._offered = 0  # held-out iterations so far
@@ -123,7 +129,7 @@ class HeldOutWindows:
         is_divided = self._windows and (self.is_fixed or self._windows[0].samples[0].member)
         return max(1, samples // (len(self._windows) if is_divided else self._limit))
 
-    def add(self, samples: Sequence[Sample]) -> None:
+    def add(self, samples: Sequence[Sample], regime: Regime | None = None) -> None:
         """Add a held-out iteration, or the boxes whose turn it is if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
@@ -135,25 +141,38 @@ class HeldOutWindows:
             self._members = {i: n for i, n in self._members.items() if i in alive}
             self._members[member.index] = 1
         if self._offered % self._stride == 0:
-            kept = self._kept_boxes(samples, self._offered)
+            octave, box = regime or (None, None)
+            is_known = any(window.regime == octave for window in self._windows)
+            kept = self._kept_boxes(samples, self._offered, None if is_known else box)
             # Counting the windows with these same boxes keeps the two rotations out of step.
             period = 1 if member else _period(len(samples), len(kept))
-            self._windows.append(HeldOutWindow(kept, self._offered // period))
+            self._windows.append(HeldOutWindow(kept, self._offered // period, octave))
         self._offered += 1
-        if len(self._windows) > self._limit:
+        if self._preselected and member is None:
+            while len(self._windows) > self._limit:
+                del self._windows[_most_redundant(self._windows)]
+        elif len(self._windows) > self._limit:
             self._windows = self._windows[::2]
             self._stride *= 2
         if member is not None:
             self._windows = [self._thinned(window) for window in self._windows]
 
-    def _kept_boxes(self, samples: Sequence[Sample], turn: int) -> tuple[Sample, ...]:
-        """Copy the samples to keep of one output. A member's window needs room for several."""
+    def _kept_boxes(
+        self, samples: Sequence[Sample], turn: int, box: int | None = None
+    ) -> tuple[Sample, ...]:
+        """Copy the samples to keep of one output, including that of a given box.
+
+        A member's window needs room for several outputs.
+        """
         if samples[0].member is None:
             most = self._keep // self._limit
         else:
             most = math.isqrt(self._keep // max(1, len(self._windows)))
         ordered = sorted(samples, key=lambda sample: sample.key)
         kept = rotate(ordered, most, turn)
+        indices = [sample.box.index for sample in kept]
+        if box not in indices and any(sample.box.index == box for sample in ordered):
+            kept = tuple(sample for sample in ordered if sample.box.index in (box, *indices[1:]))
         if self._cut is not None:
             kept = tuple(map(self._cut, kept))
         self.by_reference |= any(stored.any_stored(sample.arrays) for sample in kept)
@@ -205,8 +224,9 @@ class HeldOutWindows:
             for pack in packs:
                 with suppress(PayloadLost):
                     samples += fetch_list(executor, pack)
+            intact = [sample for sample in samples if stored.is_intact(sample.arrays.values())]
             with suppress(PayloadLost):  # while it was cut
-                self.add([sample for sample in samples if stored.is_intact(sample.arrays.values())])
+                self.add(intact, packs.regime if isinstance(packs, HeldOutLists) else None)
         if not self.by_reference:
             return
         nodes_lost = executor.nodes_lost()
@@ -291,6 +311,7 @@ class HeldOutWindows:
         ).encode()
         places = {
             "turns": [window.turn for window in self._windows],
+            "regimes": [window.regime for window in self._windows],
             "boxes": [_place(sample.box) for sample in samples],
             "fingerprints": [sample.fingerprint for sample in samples],
             "parameters": [{n: float(v) for n, v in s.parameters.items()} for s in samples],
@@ -314,10 +335,11 @@ class HeldOutWindows:
             data = {name: state[f"data/{name}"] for name in names}
             arrays = split(data)
             samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
-            turns = [None] * len(sizes)
+            turns = regimes = [None] * len(sizes)
             if "places" in state:
                 places = json.loads(np.asarray(state["places"]).tobytes())
                 turns = places["turns"]
+                regimes = places.get("regimes", regimes)
                 samples = [_placed(*pair) for pair in zip(samples, places["boxes"], strict=True)]
                 for i, known in enumerate(places.get("fingerprints", ())):
                     samples[i] = replace(samples[i], fingerprint=known)
@@ -325,8 +347,8 @@ class HeldOutWindows:
                     samples[i] = replace(samples[i], parameters=known)
             ends = np.cumsum(sizes, dtype=int)
             windows = [
-                HeldOutWindow(tuple(samples[end - size : end]), turn)
-                for size, end, turn in zip(sizes, ends, turns, strict=True)
+                HeldOutWindow(tuple(samples[end - size : end]), turn, regime)
+                for size, end, turn, regime in zip(sizes, ends, turns, regimes, strict=True)
             ]
         except (KeyError, ValueError, TypeError, IndexError) as e:
             raise CheckpointError(
@@ -343,6 +365,24 @@ class HeldOutWindows:
             log.warning(
                 "%d of %d validation samples are missing or damaged.", missing, len(samples)
             )
+
+
+def _most_redundant(windows: Sequence[HeldOutWindow]) -> int:
+    """Return the index of the window that leaves the smallest gap, and if possible its regime.
+
+    Neighbouring regimes count as one, until at most half of the windows are kept for them.
+    """
+    regimes = np.array([window.regime for window in windows], np.float64)
+    regimes = np.nan_to_num(regimes - np.fmin.reduce(regimes))
+    while len(np.unique(regimes)) > len(windows) // 2:
+        regimes //= 2
+    _, kinds, counts = np.unique(regimes, return_inverse=True, return_counts=True)
+    is_alone = counts[kinds] == 1
+    iterations = np.array([window.samples[0].iteration for window in windows])
+    order = np.argsort(iterations, kind="stable")  # a restarted simulation repeats some
+    inner = order[1:-1]
+    gaps = iterations[order[2:]] - iterations[order[:-2]]
+    return int(inner[np.lexsort((gaps, is_alone[inner]))[0]])
 
 
 def rotate(samples: Sequence[Sample], most: int, turn: int) -> tuple[Sample, ...]:

@@ -75,6 +75,7 @@ class Validator:
         converts: Whether to take the loss on the scale of the validation samples.
         batch_size: That of training.
         cut: Gives a held-out sample the size of a training sample.
+        preselected: See `HeldOutWindows`.
 
     Attributes:
         windows: The validation samples.
@@ -102,6 +103,7 @@ class Validator:
         converts: bool = True,
         batch_size: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
+        preselected: bool = False,
     ) -> None:
         self._config = config
         self._journal = journal
@@ -118,6 +120,7 @@ class Validator:
             batch_size=batch_size,
             gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
             cut=cut,
+            preselected=preselected,
         )
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None

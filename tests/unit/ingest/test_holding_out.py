@@ -1,0 +1,77 @@
+"""A long stream holds out few outputs, and validation keeps one of each regime."""
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.unit.training.test_held_out import iterations, sample
+from workflow.ingest.descriptors import Regime
+from workflow.ingest.holding_out import HeldOutSelector, count_held_out
+from workflow.training.validation.held_out import HeldOutWindows
+
+
+def held_out(selector, numbers, regime=lambda number: None):
+    chosen = []
+    for number in numbers:
+        selector.choose(number)
+        if selector.confirm(number, regime(number)):
+            chosen.append(number)
+    return chosen
+
+
+def validated(outputs, regime=lambda number: 0):
+    windows = HeldOutWindows(windows=16, keep=16, normaliser=None, preselected=True)
+    for number in held_out(HeldOutSelector(6, 16), range(outputs), regime):
+        windows.add([sample(number)], Regime(regime(number), 0))
+    return iterations(windows)
+
+
+@given(outputs=st.integers(0, 900), every=st.integers(2, 9), windows=st.integers(2, 20))
+def test_the_plan_counts_what_is_held_out(outputs, every, windows):
+    chosen = held_out(HeldOutSelector(every, windows), range(outputs))
+    assert len(chosen) == count_held_out(outputs, every, windows)
+
+
+def test_each_doubling_of_a_stream_costs_half_of_the_windows():
+    assert [count_held_out(96 * 2**n, 6, 16) for n in range(4)] == [16, 24, 32, 40]
+    assert held_out(HeldOutSelector(6, 16), range(96)) == held_out(HeldOutSelector(6), range(96))
+
+
+@pytest.mark.parametrize("outputs", [100, 300, 1000, 5000])
+def test_the_windows_span_a_stream_of_any_length(outputs):
+    kept = validated(outputs)
+    assert (len(kept), kept[0]) == (16, 3)
+    assert np.diff([*kept, outputs]).max() <= outputs / 6
+
+
+def test_a_short_burst_late_in_a_long_stream_keeps_a_window():
+    kept = validated(6000, lambda number: 5 if 3010 <= number < 3020 else 0)
+    assert [number for number in kept if 3010 <= number < 3020] == [3015]
+
+
+def test_more_regimes_than_windows_leave_room_for_the_common_one():
+    kept = validated(6000, lambda number: min(number // 6, 60))
+    assert 5 <= sum(number < 360 for number in kept) <= 10
+    assert np.diff([*kept, 6000]).max() <= 1600
+
+
+def test_a_window_of_a_new_regime_has_the_box_that_shows_it():
+    windows = HeldOutWindows(windows=4, keep=8, normaliser=None, preselected=True)
+    windows.add([sample(0, box) for box in range(64)], Regime(3, 41))
+    boxes = [kept.box.index for kept in windows.samples()]
+    assert len(boxes) == 2
+    assert 41 in boxes
+
+
+@pytest.mark.parametrize("stop", [40, 57, 58, 59, 61])
+def test_a_resumed_selector_knows_its_regimes(stop):
+    def regime(number):
+        return number // 55
+
+    whole = held_out(HeldOutSelector(3, 4), range(200), regime)
+    first, resumed = HeldOutSelector(3, 4), HeldOutSelector(3, 4)
+    before = held_out(first, range(stop + 2), regime)
+    resumed.load_state(first.state(ahead=2))
+    after = held_out(resumed, range(stop, 200), regime)
+    assert sorted({*before, *after}) == whole
