@@ -23,7 +23,7 @@ from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
 from workflow.suggestion.readers import LIMIT, choose_readers
 from workflow.suggestion.suggest_declared import suggest_declared_config
-from workflow.suggestion.suggest_fields import OPTIMIZER, STEPS, suggest_field_config
+from workflow.suggestion.suggest_fields import OPTIMIZER, RETENTION, STEPS, suggest_field_config
 from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
@@ -58,7 +58,7 @@ validation: {{every: {every}}}
 
 replay:
   batch_size: {batch_size}
-  batches_per_sample: {batches}
+{retention}  batches_per_sample: {batches}
   stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
 
 learners:
@@ -132,6 +132,7 @@ def _propose(source: Inventory, species: str | None) -> Proposal:
         groups=groups,
         every=min(6, max(2, len(source.boxes))),
         batch_size=min(8, max(2, iterations // 2)),
+        retention=RETENTION,
         batches=max(4, math.ceil(STEPS / samples)),
         learners=2 if iterations >= 40 else 1,
         lr=LR,

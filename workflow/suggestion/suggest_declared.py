@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from workflow.driver.planning.recipe import AUTO, UNROLL
@@ -20,6 +21,7 @@ from workflow.suggestion.suggest_fields import (
     STEPS,
     patch_size,
     replay_settings,
+    reservoir_setting,
     with_rollouts,
 )
 from workflow.windows.period import INTERVAL
@@ -46,10 +48,9 @@ MODEL = """\
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
 MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
 SEEDS = 1024
-LARGE = {  # settings for a mesh that needs seeds
-    "validation": ", windows: 2, max_samples: 2, evaluate_every: 200",
-    "patches": "\n  reservoir: 64             # it holds whole outputs",
-}
+# Settings for a mesh that needs seeds.
+LARGE = {"validation": "windows: 2, max_samples: 2, evaluate_every: 200"}
+LARGE_RESERVOIR = 64
 
 Stage = dict[str, Any]
 
@@ -132,7 +133,10 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    settings = replay_settings(grid, seen.channels(predicted), batch_size) | {"rollouts": ""}
+    settings = replay_settings(grid, batch_size) | {"rollouts": ""}
+    changing = predicted + given if steady else predicted
+    values = _frame_values(source, changing, varying)
+    settings |= reservoir_setting(values, pairing, LARGE_RESERVOIR if has_seeds else None)
     settings |= LARGE if has_seeds else {}
     if not steady:
         settings = with_rollouts(settings, source, predicted, pairing, obstacle)
@@ -148,6 +152,14 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         after_end=STEPS if steady else NOISY_STEPS,
     )
     return Proposal(text)
+
+
+def _frame_values(source: Inventory, records: list[str], parameters: list[str]) -> int:
+    """Return the size of a frame of these records, with a further channel for each parameter."""
+    assert source.inferred is not None
+    seen = source.inferred.changes
+    cells = max(math.prod(seen.shapes[name][0]) for name in records)
+    return cells * (seen.channels(records) + len(parameters))
 
 
 def _count_edges(source: Inventory, mesh: str | None) -> int:
@@ -189,7 +201,12 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
-        **replay_settings([], 0, 2) | (LARGE if has_seeds else {}),
+        **replay_settings([], 2) | (LARGE if has_seeds else {}),
+        **reservoir_setting(
+            _frame_values(source, inputs + fields, names),
+            {"history": 0},
+            LARGE_RESERVOIR if has_seeds else None,
+        ),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
         network=flow(network),
         domain=domain.model_lines(),

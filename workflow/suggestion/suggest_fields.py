@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
 from transforms.meshes import stack
 from workflow import streams
-from workflow.config.schema import ReplayConfig
+from workflow.config.schema import LEAST_RECENT, ReplayConfig, ValidationConfig
 from workflow.driver.planning.recipe import AUTO, RELATIVE_NOISE
 from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
@@ -34,19 +34,23 @@ NOISY_STEPS = 400  # the same with input noise, which slows the learning
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 BATCHES = 4  # per sample
 COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
-REPLAY_BYTES = 2**32  # that the whole outputs in the reservoir may take
+REPLAY_BYTES = 2**32  # that the frames of a replay shard may take
 MIN_RESERVOIR = 8
 ASSEMBLE = {"use": "transforms.fields:Assemble"}
 NOISE = f"    relative_noise: {RELATIVE_NOISE}       # teaches the model to damp its own errors\n"
 NO_UNROLLING = "    # Check: NextStep has no unroll, because {}. Rollouts may be less stable.\n"
+RETENTION = """\
+  keep: RegimeBalanced      # a long stream's rare regimes stay in the reservoir
+  evict: RegimeBalanced
+"""
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
-validation: {{keep_best: true{validation}}}{why_every}
+validation: {{{validation}}}{why_every}
 
 replay:
   batch_size: {batch_size}
   replay_fraction: 0.9
-  batches_per_sample: {batches}{patches}
+{retention}  batches_per_sample: {batches}{patches}{reservoir}
   stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
 
 learners:
@@ -111,8 +115,9 @@ def suggest_field_config(source: Inventory) -> Proposal:
     options = {"given": [*static], **pairing}
     shape = (count, *grid)
     domain = domain_settings(source, [ASSEMBLE], records, shape=shape, patch=patch_size(grid))
-    replay = replay_settings(grid, count, min(8, max(2, len(numbers) // 2)))
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(options)
+    replay = replay_settings(grid, min(8, max(2, len(numbers) // 2)))
+    replay |= reservoir_setting(math.prod(grid) * (count + len(parameters)), pairing)
     extra = sum(static.values()) + len(parameters)
     network = ({"extra_channels": extra} if extra else {}) | domain.of_network()
     text = TEMPLATE.format(
@@ -181,22 +186,39 @@ def patch_size(grid: Sequence[int]) -> list[int]:
     return [min(length, round(MAX_CELLS ** (1 / len(grid)))) for length in grid]
 
 
-def replay_settings(grid: Sequence[int], channels: int, batch_size: int) -> dict[str, Any]:
-    """Return the values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
+def replay_settings(grid: Sequence[int], batch_size: int) -> dict[str, Any]:
+    """Return most values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
     settings: dict[str, Any] = {"batch_size": batch_size, "batches": BATCHES}
-    settings |= dict.fromkeys(("patches", "validation", "why_every"), "")
+    settings |= {"retention": RETENTION, "validation": f"windows: {ValidationConfig().windows}"}
+    settings |= dict.fromkeys(("patches", "why_every"), "")
     cells = math.prod(grid)
     if cells <= MAX_CELLS:
         return settings
     size = patch_size(grid)
     patches = math.ceil(COVERINGS * cells / math.prod(size))
-    lines = [f'augment: [{{use: "transforms.fields:Patch", size: {size}}}]   # anew at each use']
-    if (outputs := REPLAY_BYTES // (4 * channels * cells)) < ReplayConfig().reservoir:
-        lines.append(f"reservoir: {max(MIN_RESERVOIR, outputs)}   # it holds whole outputs")
-    return settings | {
-        "batches": max(BATCHES, math.ceil(patches / batch_size)),
-        "patches": "".join(f"\n  {line}" for line in lines),
-    }
+    line = f'augment: [{{use: "transforms.fields:Patch", size: {size}}}]   # anew at each use'
+    batches = max(BATCHES, math.ceil(patches / batch_size))
+    return settings | {"batches": batches, "patches": f"\n  {line}"}
+
+
+def reservoir_setting(
+    frame_values: int, pairing: Mapping[str, Any], most: int | None = None
+) -> dict[str, str]:
+    """Return the line "reservoir" of `BEFORE_MODEL`, which is empty if the default fits.
+
+    The time windows of the recent buffer overlap, but those of a long stream's reservoir do not.
+    """
+    default = ReplayConfig().reservoir
+    frame_bytes = 4 * max(1, frame_values)
+    per_sample = pairing.get("history", 1) + pairing.get("unroll", 1)
+    recent = LEAST_RECENT + per_sample - 1
+    fitting = (REPLAY_BYTES // frame_bytes - recent) // per_sample
+    samples = min(most or default, max(MIN_RESERVOIR, fitting))
+    if samples == default:
+        return {"reservoir": ""}
+    frames = recent + samples * per_sample
+    why = f"replay then holds up to {frames} frames, or {frames * frame_bytes / 2**30:.1f} GiB"
+    return {"reservoir": f"\n  reservoir: {samples}   # {why}"}
 
 
 def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[int, ...], list[int]]:

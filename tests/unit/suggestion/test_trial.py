@@ -12,6 +12,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
+from workflow.suggestion.suggest_fields import reservoir_setting
 from workflow.types import Sample
 
 MONTHS = 24 * np.cumsum([31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] * 3)
@@ -136,3 +137,21 @@ def test_h5md_marks_absent_particles_with_its_fill_value(tmp_path, fill, chunks)
         ids[:, :5] = np.arange(1, 6)
     frames = read_all(tmp_path / "a.h5", generate(tmp_path / "a.h5")["source"]["layout"])
     assert frames[-1].arrays["a/id"].tolist() == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("frame_mib", "pairing", "reservoir"),
+    [
+        (1, {"unroll": 4}, None),
+        (16, {"unroll": 4}, 48),
+        (16, {}, 122),
+        (16, {"history": 0}, None),
+        (512, {"unroll": 4}, 8),
+    ],
+)
+def test_the_reservoir_counts_all_frames_of_its_windows(frame_mib, pairing, reservoir):
+    """4 GiB are 256 frames of 16 MiB. Ten recent windows of five frames share 14."""
+    line = reservoir_setting(frame_mib * 2**18, pairing)["reservoir"]
+    assert (yaml.safe_load(line) or {}).get("reservoir") == reservoir
+    if frame_mib == 512:
+        assert "54 frames, or 27.0 GiB" in line
