@@ -50,10 +50,11 @@ STRATEGIES: dict[str, list[str]] = {
     "published sampler": ["replay.draw=benchmarks.peers.published_replay:FirstSlots"],
     "uniform reservoir": [],
     "time-balanced": ["replay.keep=TimeBalanced", "replay.evict=TimeBalanced"],
+    "regime-balanced": ["replay.keep=RegimeBalanced", "replay.evict=RegimeBalanced"],
     "prioritised": ["replay.draw=ByLoss"],
 }
 LONG = ["source.producer.last_step=4000", "source.producer.period=50"]  # as many samples
-LONG_STRATEGIES = ("published sampler", "uniform reservoir")
+LONG_STRATEGIES = ("published sampler", "uniform reservoir", "regime-balanced")
 OFFLINE = "offline"
 ALL_AT_ONCE = [  # everything is held before the first step, and drawn from alike
     "replay.recent=1", "replay.reservoir=100000", "replay.replay_fraction=1",

@@ -52,28 +52,30 @@ class Comparison(NamedTuple):
 
 
 class Streamed:
-    """The config that `init` writes for a task, in a folder of its own."""
+    """The config that `init` writes for a task or for other `data`, in a folder of its own."""
 
-    def __init__(self, folder: Path, task: str, seed: int, *, full: bool) -> None:
-        self.data = simulate(task, seed)
+    def __init__(
+        self, folder: Path, task: str, seed: int, *, full: bool, data: Data | None = None
+    ) -> None:
+        self.data = data or simulate(task, seed)
         self._folder = folder
         self._task = task
         self._size = {} if full or self.data.is_steady else SMALL
         text = call([*PYTHON, "-m", "billow", "init", "--from", *self.data.write(folder)])
-        self._config = yaml.safe_load(text) | {"seed": seed}
-        self._config["learners"]["keep_checkpoints"] = 99
-        self._config["learners"]["model"]["network"] |= self._size
-        for stage in () if full else self._config["transforms"]["chain"]:
+        self.config = yaml.safe_load(text) | {"seed": seed}
+        self.config["learners"]["keep_checkpoints"] = 99
+        self.config["learners"]["model"]["network"] |= self._size
+        for stage in () if full else self.config["transforms"]["chain"]:
             stage.pop("unroll", None)
 
     def run(self, *overrides: str) -> Any:
         """Run the config inline, in a new folder."""
         out = Path(tempfile.mkdtemp(dir=self._folder), "run")
-        return billow.run(self._config, *overrides, inline=True, out=out)
+        return billow.run(self.config, *overrides, inline=True, out=out)
 
     def train(self, max_steps: int | None = None) -> tuple[Path, Script]:
         """Return the run folder, and the script that does the same amount of work."""
-        config = self._config
+        config = self.config
         run = self.run(f"limits.max_steps={json.dumps(max_steps)}")
         return run.folder, Script(
             task=self._task,
@@ -87,12 +89,12 @@ class Streamed:
 
     @property
     def steps_after_end(self) -> int:
-        return int(self._config["limits"]["steps_after_end"])
+        return int(self.config["limits"]["steps_after_end"])
 
     def job_s(self, max_steps: int) -> float:
         """Return the wall time of a process that takes so many steps and saves its model."""
         file = self._folder / "config.yaml"
-        file.write_text(yaml.safe_dump(self._config))
+        file.write_text(yaml.safe_dump(self.config))
         command = [*PYTHON, "-m", "billow", "run", file, f"limits.max_steps={max_steps}"]
         return _process_s([*command, "--inline", "--out", self._folder / "timed"])
 

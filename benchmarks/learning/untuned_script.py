@@ -56,22 +56,32 @@ class Script:
     lr: float = 0.0
     like_billow: bool = False
 
+    @property
+    def draws(self) -> int:
+        """The samples in all batches."""
+        return self.steps * self.batch_size
+
     def train(self) -> Model:
-        """Return the trained model."""
+        """Return the model that is trained on the task."""
         data = simulate(self.task, self.seed)
-        samples = self._samples(data)
+        return self.fit(self._samples(data), is_steady=data.is_steady)
+
+    def fit(
+        self, samples: Tensor, order: Tensor | None = None, *, is_steady: bool = False
+    ) -> Model:
+        """Return the model that is trained on samples, by default in shuffled epochs."""
         torch.manual_seed(self.seed)
         loss: Loss = RootMeanSquareError() if self.like_billow else nn.functional.mse_loss
         network = {**self.size, "periodic": self.periodic}
-        model = _Steady(samples, loss) if data.is_steady else _NextStep(samples, loss, network)
+        model = _Steady(samples, loss) if is_steady else _NextStep(samples, loss, network)
         optimizer: torch.optim.Optimizer
         if self.like_billow:
             optimizer = Soap(model.parameters(), lr=self.lr)
         else:
             optimizer = torch.optim.AdamW(model.parameters(), lr=self.lr, fused=True)
-        draws = self.steps * self.batch_size
-        epochs = [torch.randperm(len(samples)) for _ in range(math.ceil(draws / len(samples)))]
-        for step, batch in enumerate(torch.cat(epochs)[:draws].split(self.batch_size)):
+        if order is None:
+            order = shuffled_epochs(len(samples), self.draws)
+        for step, batch in enumerate(order.split(self.batch_size)):
             warm = min(1.0, (step + 1) / (WARM_UP * self.steps))
             decayed = (1 + math.cos(math.pi * step / self.steps)) / 2
             optimizer.param_groups[0]["lr"] = self.lr * warm * decayed
@@ -93,6 +103,11 @@ class Script:
                 windows = [w for w in windows if all(t % every != every // 2 for t in w)]
             runs = runs[:, torch.tensor(windows)].flatten(0, 1)
         return runs[: round(self.share * len(runs))]
+
+
+def shuffled_epochs(samples: int, draws: int) -> Tensor:
+    """Return so many indices of samples."""
+    return torch.cat([torch.randperm(samples) for _ in range(math.ceil(draws / samples))])[:draws]
 
 
 class _NextStep(nn.Module):

@@ -31,7 +31,7 @@ EDGES = torch.tensor(
 SHAPE = ("height", "place", "width")  # the parameters of a design, after its two coordinates
 
 
-def _smooth_noise(rng: np.random.Generator, shape: tuple[int, ...], cells: float) -> Array:
+def smooth_noise(rng: np.random.Generator, shape: tuple[int, ...], cells: float) -> Array:
     """Return noise of unit variance that is correlated over so many cells of the last axis."""
     length = shape[-1]
     spectrum = np.fft.rfft(rng.normal(size=(*shape[:-1], 2 * length)))
@@ -45,16 +45,16 @@ def _padded(u: Array) -> Array:
     return np.concatenate([u[..., :1], u, u[..., -1:]], -1)
 
 
-def _slope(u: Array) -> Array:
+def slope(u: Array) -> Array:
     padded = _padded(u)
     return np.asarray(padded[..., 2:] - padded[..., :-2]) / 2
 
 
-def _curvature(u: Array) -> Array:
+def curvature(u: Array) -> Array:
     return np.diff(_padded(u), 2)
 
 
-def _integrate(
+def integrate(
     rate: Callable[[Array], Array], u: Array, *, outputs: int, interval: float, steps: int
 ) -> Array:
     """Take so many steps of a low-storage Runge-Kutta method between two outputs."""
@@ -71,10 +71,10 @@ def growth(rng: np.random.Generator, runs: int) -> Array:
     """The complex Ginzburg-Landau equation. Noise grows 500-fold, and becomes turbulent."""
 
     def rate(a: Array) -> Array:
-        return np.asarray(a + (0.5 + 0.75j) * _curvature(a) - (1 - 1.5j) * abs(a) ** 2 * a)
+        return np.asarray(a + (0.5 + 0.75j) * curvature(a) - (1 - 1.5j) * abs(a) ** 2 * a)
 
-    noise = _smooth_noise(rng, (runs, 64), 1) + 1j * _smooth_noise(rng, (runs, 64), 1)
-    amplitude = _integrate(rate, 1e-3 * noise, outputs=180, interval=0.12, steps=3)
+    noise = smooth_noise(rng, (runs, 64), 1) + 1j * smooth_noise(rng, (runs, 64), 1)
+    amplitude = integrate(rate, 1e-3 * noise, outputs=180, interval=0.12, steps=3)
     return np.stack([amplitude.real, amplitude.imag], 2)
 
 
@@ -84,20 +84,20 @@ def decay(rng: np.random.Generator, runs: int) -> Array:
     def rate(state: Array) -> Array:
         height, speed = state[:, 0], state[:, 1]
         flux = np.stack([(1 + height) * speed, height + speed**2 / 2], 1)
-        return np.asarray(0.08 * _curvature(state) - _slope(flux) - 0.04 * state)
+        return np.asarray(0.08 * curvature(state) - slope(flux) - 0.04 * state)
 
-    start = 0.3 * _smooth_noise(rng, (runs, 2, 64), 1.5)
-    return _integrate(rate, start, outputs=180, interval=0.4, steps=2)
+    start = 0.3 * smooth_noise(rng, (runs, 2, 64), 1.5)
+    return integrate(rate, start, outputs=180, interval=0.4, steps=2)
 
 
 def ensemble(rng: np.random.Generator, runs: int) -> Array:
     """Short runs of the viscous Burgers equation, with different amplitudes."""
 
     def rate(u: Array) -> Array:
-        return np.asarray(0.4 * _curvature(u) - _slope(u**2 / 2))
+        return np.asarray(0.4 * curvature(u) - slope(u**2 / 2))
 
-    start = rng.uniform(0.3, 1, (runs, 1, 1)) * _smooth_noise(rng, (runs, 1, 32), 2)
-    return _integrate(rate, start, outputs=13, interval=0.7, steps=4)
+    start = rng.uniform(0.3, 1, (runs, 1, 1)) * smooth_noise(rng, (runs, 1, 32), 2)
+    return integrate(rate, start, outputs=13, interval=0.7, steps=4)
 
 
 def shear(rng: np.random.Generator, runs: int) -> Array:
@@ -122,7 +122,7 @@ def shear(rng: np.random.Generator, runs: int) -> Array:
         return np.asarray(-0.02 * squares * (vorticity - layers) - unaliased * advection)
 
     noise = np.fft.fft2(rng.normal(size=(runs, 32, 32))) * np.exp(-squares / 4)
-    vorticity = _integrate(rate, layers + 0.02 * noise, outputs=72, interval=0.5, steps=5)
+    vorticity = integrate(rate, layers + 0.02 * noise, outputs=72, interval=0.5, steps=5)
     return np.stack(velocity(vorticity), 2)[..., ::2, ::2]
 
 
@@ -197,7 +197,7 @@ class Data:
         if self.is_steady:
             return np.array([self.vrmse(model)])
         start, truth = self._pairs(1)
-        ratios = _rms(model(start) - truth) / _rms(start - truth)
+        ratios = rms(model(start) - truth) / rms(start - truth)
         by_time = ratios.reshape(len(self.unseen), -1).mean(0)
         return np.array([float(third.mean()) for third in by_time.tensor_split(3)])
 
@@ -226,7 +226,7 @@ def simulate(task: str, seed: int) -> Data:
     return Data(runs[:seen], runs[seen:])
 
 
-def _rms(errors: Tensor) -> Tensor:
+def rms(errors: Tensor) -> Tensor:
     return errors.flatten(1).square().mean(1).sqrt()
 
 
