@@ -1,4 +1,4 @@
-"""The simulations of `billow bench long-streams`, each with a phase for every pair of outputs.
+"""The simulations of `billow bench long_streams`, each with a phase for every pair of outputs.
 
 A simulation returns its fields (runs, outputs, channels, cells), and for each phase which outputs
 and tiles belong to it, as masks that broadcast to (runs, outputs, tiles).

@@ -22,6 +22,7 @@ from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant, own_i
 NEXT_STEP = "transforms.fields:NextStep"
 MIN_WINDOWS = 2  # that unrolling must leave of a finished source
 FEW_OUTPUTS = 25  # too few to judge by, if more are to come
+SHORT_MEMBER = 50  # outputs, each of which has 2 % or more of a uniform reservoir
 MONTHS = 0.12  # the tolerance within which 28 and 31 days are one model step
 DRIFT = 1e-3  # a solver whose step changes by more than this fraction adapts it
 MAX_TOLERANCE = 0.45  # a missing output doubles an interval, which 0.5 would accept
@@ -64,6 +65,12 @@ def validation_period(
     if "unroll" not in settings or not is_short or _count(settings, stamps).validation:
         return None
     return 2 * len(stamps) - 1  # the middle one is held out, which is the last of these
+
+
+def has_short_members(source: Inventory, records: Sequence[str]) -> bool:
+    """Return whether a source consists of several simulations with few outputs each."""
+    outputs = Counter(stamp.member.index for stamp in source.stamps_with(records) if stamp.member)
+    return len(outputs) > 1 and max(outputs.values()) <= SHORT_MEMBER
 
 
 def count_samples(source: Inventory, records: Sequence[str], settings: dict[str, Any]) -> int:

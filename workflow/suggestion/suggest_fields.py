@@ -22,6 +22,7 @@ from workflow.suggestion.inventory import Inventory, readable_iterations
 from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import (
     count_samples,
+    has_short_members,
     pairing_settings,
     takes_interval,
     validation_period,
@@ -162,6 +163,9 @@ def with_rollouts(
     Args:
         obstacle: What rules out unrolling, if it is not the length of the source.
     """
+    if has_short_members(source, records):
+        # Each brings every phase, and RegimeBalanced has made such rollouts diverge sooner.
+        replay = replay | {"retention": ""}
     if "unroll" not in pairing:
         why = obstacle or "too few outputs follow each other"
         return replay | {"rollouts": NOISE + NO_UNROLLING.format(why)}

@@ -88,3 +88,12 @@ def test_a_short_sample_is_unrolled_and_keeps_a_validation_sample(tmp_path, outp
     config, _, text = generate(tmp_path, along("open", 0)[:outputs], "time,x")
     assert config["transforms"]["chain"][1].get("unroll") == unroll
     assert ("and 1 validation samples" if unroll else "NextStep has no unroll") in text
+
+
+@pytest.mark.parametrize(("outputs", "keep"), [(12, None), (60, "RegimeBalanced")])
+def test_short_members_get_a_uniform_reservoir(tmp_path, outputs, keep):
+    member, time = np.ogrid[:3, :outputs]
+    np.save(tmp_path / "u.npy", np.sin(2 * np.pi * X - (member + 0.1 * time)[..., None]))
+    os.utime(tmp_path / "u.npy", (0, 0))
+    source = take_inventory(tmp_path / "u.npy", axes=["trajectory", "time", "x"])
+    assert yaml.safe_load(suggest_config(source))["replay"].get("keep") == keep
