@@ -164,7 +164,7 @@ def with_rollouts(
         obstacle: What rules out unrolling, if it is not the length of the source.
     """
     if has_short_members(source, records):
-        # Each brings every phase, and RegimeBalanced has made such rollouts diverge sooner.
+        # Each brings every phase, and balancing gave their rollouts no gain.
         replay = replay | {"retention": ""}
     if "unroll" not in pairing:
         why = obstacle or "too few outputs follow each other"
