@@ -3,13 +3,17 @@
 A parameter is taken as a matrix, with a row for each output and a column for each input, such as
 every channel and offset of a convolution. Each of the two sides has a running covariance of the
 gradient. Adam runs in their eigenbases, in which the entries of the gradient are less correlated.
+
+Matrices of one shape are stacked, so that the number of kernels depends on the number of shapes.
+Each parameter's state is a slice of these stacks.
 """
 
 from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -17,6 +21,7 @@ import torch
 from torch import Tensor
 
 from learners.components.complex_values import as_real
+from learners.runtime.environment import gpu_products
 from workflow.errors import ConfigError
 
 SIDES = ("rows", "columns")  # of a matrix, by axis
@@ -26,8 +31,12 @@ LEAST_VALUES = 2**22  # that they may have in any network
 FEW_INPUTS = 16  # up to which a layer has the full learning rate
 REFRESH_EVERY = 40  # steps between two eigendecompositions
 EARLY_REFRESHES = (2, 4, 8, 16)  # steps
+LATE = 1000  # the step from which they are rarer
+LATE_REFRESH_EVERY = 200
+BATCH_VALUES = 2**24  # in one stack of several matrices, which limits the temporary memory
 
 State = dict[str, Any]
+Stacks = Mapping[str, Tensor]  # the entries of several states
 
 
 class Soap(torch.optim.Optimizer):
@@ -39,6 +48,9 @@ class Soap(torch.optim.Optimizer):
     Its state takes at most three times the memory of Adam's, or 16 MiB more than Adam's if that is
     larger. The shortest sides of the weight matrices get an eigenbasis first, and none that is
     longer than 1024. A bias is updated as by AdamW.
+
+    The eigenbases are computed anew every 40 steps, and from step 1000 on every 200. On a GPU, the
+    products with them use TF32.
 
     Args:
         params: Parameters, or groups of them.
@@ -75,15 +87,36 @@ class Soap(torch.optim.Optimizer):
             loss = None if closure is None else closure()
         sides = cache(self.sides_with_basis)
         for group in self.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is None or not parameter.numel():
-                    continue
-                gradient = _as_matrix(parameter.grad)
-                state = self.state[parameter]
-                if not state:
-                    state.update(_new_state(gradient, sides().get(parameter, ())))
-                _update(as_real(parameter), gradient, state, group)
+            used = [p for p in group["params"] if p.grad is not None and p.numel()]
+            for parameter in used:
+                if not self.state[parameter]:
+                    self.state[parameter].update(_new_state(parameter, sides().get(parameter, ())))
+            with gpu_products(tf32=True):
+                for batch in self._batches(used):
+                    _update(batch, [self.state[parameter] for parameter in batch], group)
         return loss
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state, which stays in float32 for weights of a lower precision."""
+        super().load_state_dict(state_dict)
+        numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
+        parameters = [p for group in self.param_groups for p in group["params"]]
+        for number, parameter in zip(numbers, parameters, strict=True):
+            for key, value in state_dict["state"].get(number, {}).items():
+                if key != "step":
+                    self.state[parameter][key] = value.to(parameter.device, _state_type(parameter))
+
+    def _batches(self, parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+        """Group the parameters that can share their kernels."""
+        alike = defaultdict(list)
+        for parameter in parameters:
+            state = self.state[parameter]
+            kind = state["exp_avg"].shape, parameter.dtype, parameter.device
+            alike[*kind, state["step"], frozenset(state)].append(parameter)
+        for (shape, *_), members in alike.items():
+            count = max(1, BATCH_VALUES // shape.numel())
+            for first in range(0, len(members), count):
+                yield members[first : first + count]
 
     def sides_with_basis(self) -> dict[Tensor, list[int]]:
         """Return the axes of each parameter's matrix whose eigenbases fit into the memory."""
@@ -103,26 +136,40 @@ class Soap(torch.optim.Optimizer):
         return chosen
 
 
-def _update(weights: Tensor, gradient: Tensor, state: State, group: dict[str, Any]) -> None:
-    state["step"] += 1
-    step = state["step"]
+def is_refreshed(step: int) -> bool:
+    """Return whether the eigenbases are computed anew after this step, counted from 1."""
+    every = REFRESH_EVERY if step < LATE else LATE_REFRESH_EVERY
+    return step % every == 0 or step in EARLY_REFRESHES
+
+
+def _update(parameters: Sequence[Tensor], states: Sequence[State], group: dict[str, Any]) -> None:
+    """Take a step with parameters of one kind. All tensors have them along their first axis."""
+    for state in states:
+        state["step"] += 1
+    step = states[0]["step"]
     first, second = group["betas"]
+    stacks = {key: _stacked(states, key) for key in states[0] if key != "step"}
+    gradients = _stacked_gradients(parameters, like=stacks["exp_avg"])
 
-    mean = state["exp_avg"].lerp_(gradient, 1 - first)
-    rotated = _rotated(gradient, state)
-    squares = state["exp_avg_sq"].mul_(second).addcmul_(rotated, rotated, value=1 - second)
-    spread = squares.sqrt().div_(math.sqrt(1 - second**step)).add_(group["eps"])
-    update = _rotated(_rotated(mean, state) / spread, state, back=True)
-    lr = group["lr"] * math.sqrt(FEW_INPUTS / max(FEW_INPUTS, gradient.shape[1]))
+    mean = stacks["exp_avg"].lerp_(gradients, 1 - first)
+    rotated = _rotated(gradients, stacks)
+    squares = stacks["exp_avg_sq"].mul_(second).addcmul_(rotated, rotated, value=1 - second)
+    correction = math.sqrt(1 - second**step)
+    spread = squares.sqrt().add_(group["eps"] * correction)
+    updates = _rotated(_rotated(mean, stacks) / spread, stacks, back=True)
+
+    lr = group["lr"] * math.sqrt(FEW_INPUTS / max(FEW_INPUTS, gradients.shape[2]))
+    weights = [as_real(parameter) for parameter in parameters]
     if group["weight_decay"]:
-        weights.mul_(1 - lr * group["weight_decay"])
-    weights.sub_(update.view(weights.shape), alpha=lr / (1 - first**step))
+        torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
+    shaped = [update.view(like.shape) for update, like in zip(updates, weights, strict=True)]
+    torch._foreach_sub_(weights, shaped, alpha=lr * correction / (1 - first**step))
 
-    for side, vectors in zip(SIDES, (gradient, gradient.T), strict=True):
-        if f"{side}_basis" in state:
-            state[f"{side}_covariance"].addmm_(vectors, vectors.T, beta=second)
-            if step % REFRESH_EVERY == 0 or step in EARLY_REFRESHES:
-                _refresh_basis(state, side)
+    for side, vectors in zip(SIDES, (gradients, gradients.mT), strict=True):
+        if f"{side}_basis" in stacks:
+            stacks[f"{side}_covariance"].baddbmm_(vectors, vectors.mT, beta=second)
+            if is_refreshed(step):
+                _refresh_bases(stacks, side)
 
 
 def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
@@ -131,45 +178,74 @@ def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
     return rows, as_real(parameter).numel() // max(1, rows)
 
 
-def _as_matrix(gradient: Tensor) -> Tensor:
-    """Return a copy in at least float32. The rounding of a product can depend on its alignment."""
-    matrix = as_real(gradient).reshape(_matrix_shape(gradient))
-    dtype = torch.promote_types(matrix.dtype, torch.float32)
-    return matrix.to(dtype, copy=True).contiguous()
+def _state_type(parameter: Tensor) -> torch.dtype:
+    return torch.promote_types(as_real(parameter).dtype, torch.float32)
 
 
-def _new_state(gradient: Tensor, axes: Iterable[int]) -> State:
+def _new_state(parameter: Tensor, axes: Iterable[int]) -> State:
+    shape = _matrix_shape(parameter)
+    zeros = torch.zeros(shape, dtype=_state_type(parameter), device=parameter.device)
     state: State = {
         "step": 0,
-        "exp_avg": torch.zeros_like(gradient),  # in the parameter's own basis
-        "exp_avg_sq": torch.zeros_like(gradient),  # in the eigenbases
+        "exp_avg": zeros,  # in the parameter's own basis
+        "exp_avg_sq": zeros.clone(),  # in the eigenbases
     }
     for axis in axes:
-        basis = torch.eye(gradient.shape[axis], dtype=gradient.dtype, device=gradient.device)
+        basis = torch.eye(shape[axis], dtype=zeros.dtype, device=zeros.device)
         state[f"{SIDES[axis]}_basis"] = basis
         state[f"{SIDES[axis]}_covariance"] = torch.zeros_like(basis)
     return state
 
 
-def _rotated(matrix: Tensor, state: State, *, back: bool = False) -> Tensor:
-    """Return a matrix in the eigenbases, or take it back from them."""
-    if (rows := state.get("rows_basis")) is not None:
-        matrix = (rows if back else rows.T) @ matrix
-    if (columns := state.get("columns_basis")) is not None:
-        matrix = matrix @ (columns.T if back else columns)
-    return matrix
+def _stacked(states: Sequence[State], key: str) -> Tensor:
+    """Return a tensor whose slices are an entry of the states. Later steps find it again."""
+    entries = [state[key] for state in states]
+    stack: Tensor | None = entries[0]._base
+    if stack is not None and _are_slices(entries, stack):
+        return stack
+    stack = torch.stack(entries)
+    for state, entry in zip(states, stack, strict=True):
+        state[key] = entry
+    return stack
 
 
-def _refresh_basis(state: State, side: str) -> None:
-    """Diagonalise a covariance anew, and carry the second moments over to the new basis."""
-    covariance = state[f"{side}_covariance"]
-    squares = state["exp_avg_sq"]
-    if not (covariance.isfinite().all() and squares.isfinite().all()):
-        return  # after an overflow, which also stops Adam
+def _are_slices(entries: Sequence[Tensor], stack: Tensor) -> bool:
+    if stack.shape != (len(entries), *entries[0].shape):
+        return False
+    size = entries[0].numel()
+    return all(e._base is stack and e.storage_offset() == i * size for i, e in enumerate(entries))
+
+
+def _stacked_gradients(parameters: Sequence[Tensor], *, like: Tensor) -> Tensor:
+    """Always return a copy, as the rounding of a product can depend on its alignment."""
+    gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
+    matrices = [as_real(gradient).reshape(like.shape[1:]) for gradient in gradients]
+    return torch.stack(matrices).to(like.dtype)
+
+
+def _rotated(matrices: Tensor, stacks: Stacks, *, back: bool = False) -> Tensor:
+    """Return matrices in the eigenbases, or take them back from those."""
+    if (rows := stacks.get("rows_basis")) is not None:
+        matrices = torch.bmm(rows if back else rows.mT, matrices)
+    if (columns := stacks.get("columns_basis")) is not None:
+        matrices = torch.bmm(matrices, columns.mT if back else columns)
+    return matrices
+
+
+def _refresh_bases(stacks: Stacks, side: str) -> None:
+    """Diagonalise the covariances anew, and carry the second moments over to the new bases."""
+    covariances = stacks[f"{side}_covariance"]
+    squares = stacks["exp_avg_sq"]
+    old = stacks[f"{side}_basis"]
+    # After an overflow, which also stops Adam, a matrix keeps its basis.
+    finite = _is_finite(covariances) & _is_finite(squares)
     # In float32, the decomposition of a matrix of low rank often fails to converge.
-    basis = torch.linalg.eigh(covariance.double())[1].to(covariance.dtype)
-    # A restored state is contiguous, and other strides would round differently.
-    basis = basis.contiguous()
-    overlaps = (state[f"{side}_basis"].T @ basis).square()  # (old, new)
-    state["exp_avg_sq"] = overlaps.T @ squares if side == "rows" else squares @ overlaps
-    state[f"{side}_basis"] = basis
+    new = torch.linalg.eigh(covariances.where(finite, 0).double())[1].to(old.dtype)
+    overlaps = torch.bmm(old.mT, new).square()  # (matrix, old, new)
+    carried = overlaps.mT @ squares if side == "rows" else squares @ overlaps
+    squares.copy_(carried.where(finite, squares))
+    old.copy_(new.where(finite, old))
+
+
+def _is_finite(matrices: Tensor) -> Tensor:
+    return matrices.isfinite().all(dim=(1, 2), keepdim=True)

@@ -72,6 +72,18 @@ def torch_threads(threads: int) -> Iterator[None]:
             torch.set_num_threads(before)
 
 
+@contextmanager
+def gpu_products(*, tf32: bool) -> Iterator[None]:
+    """Temporarily choose whether a GPU's matrix products round float32 factors to three digits."""
+    settings = torch.backends.cuda.matmul
+    before = settings.fp32_precision
+    settings.fp32_precision = "tf32" if tf32 else "ieee"
+    try:
+        yield
+    finally:
+        settings.fp32_precision = before
+
+
 def _processor() -> str:
     """Return the CPU feature flags, or "" if the system does not report them."""
     try:

@@ -1,11 +1,14 @@
 """SOAP against its definition, against AdamW where it reduces to that, and within its memory."""
 
+import copy
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from learners.components.soap import EARLY_REFRESHES, REFRESH_EVERY, Soap
+from benchmarks.training.device_work import DeviceWork
+from learners.components.soap import EARLY_REFRESHES, REFRESH_EVERY, Soap, is_refreshed
 from learners.state.snapshots import OptimizerState
 from learners.torch_optim import from_config
 from workflow.errors import ConfigError
@@ -59,7 +62,7 @@ def test_without_an_eigenbasis_it_is_adamw(shape):
 @pytest.mark.parametrize("saved_at", [1, 5, REFRESH_EVERY])
 def test_a_restored_optimizer_continues_bit_for_bit(dtype, saved_at):
     def new():
-        shapes = {"conv": (16, 8, 3, 3), "bias": (16,), "linear": (33, 17)}
+        shapes = {"conv": (16, 8, 3, 3), "bias": (16,), "a": (33, 17), "b": (33, 17)}
         parameters = {n: nn.Parameter(torch.ones(s, dtype=dtype)) for n, s in shapes.items()}
         return parameters, OptimizerState(from_config(PLUGIN, "optimizer"), parameters)
 
@@ -75,6 +78,60 @@ def test_a_restored_optimizer_continues_bit_for_bit(dtype, saved_at):
         take_steps(one.step, parameters.values(), range(saved_at, saved_at + 5))
     assert all(torch.equal(going[name], restored[name]) for name in going)
     assert not any(name.endswith(".json") for name in state)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.complex64])
+def test_a_state_dict_resumes_a_loop_of_ones_own(dtype):
+    going = [nn.Parameter(torch.ones(shape, dtype=dtype)) for shape in [(4, 8), (4, 8), (4,)]]
+    optimizer = Soap(going)
+    take_steps(lambda _: optimizer.step(), going, range(3))
+    restored = copy.deepcopy(going)
+    other = Soap(restored)
+    other.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    take_steps(lambda _: optimizer.step(), going, range(3, 6))
+    take_steps(lambda _: other.step(), restored, range(3, 6))
+    assert all(map(torch.equal, going, restored))
+
+
+def test_stacked_matrices_move_as_they_do_alone_even_if_one_pauses_or_overflows():
+    together = [nn.Parameter(torch.ones(6, 6, dtype=torch.float64)) for _ in range(4)]
+    alone = copy.deepcopy(together)
+    optimizers = [Soap(together), *(Soap([parameter]) for parameter in alone)]
+
+    def step(number):
+        together[1].grad = None if number % 7 == 3 else together[1].grad
+        together[2].grad *= 1e200 if number == 5 else 1
+        for ours, theirs in zip(together, alone, strict=True):
+            theirs.grad = ours.grad
+        for optimizer in optimizers:
+            optimizer.step()
+
+    take_steps(step, together, range(50))
+    torch.testing.assert_close(together, alone)
+
+
+def test_the_kernels_do_not_grow_with_the_number_of_equal_layers():
+    def kernels(layers):
+        network = nn.Sequential(*(nn.TransformerEncoderLayer(16, 2, 64) for _ in range(layers)))
+        parameters = [*network.parameters()]
+        optimizer = Soap(parameters)
+        take_steps(lambda _: optimizer.step(), parameters, range(2))
+        with DeviceWork() as work:
+            optimizer.step()
+        return work.kernels
+
+    assert kernels(2) == kernels(16) < 120
+
+
+def test_the_bases_are_refreshed_less_often_later():
+    assert [*filter(is_refreshed, range(900, 1500))] == [920, 960, 1000, 1200, 1400]
+
+
+def test_a_step_leaves_the_precision_of_the_models_products_alone():
+    weight = nn.Parameter(torch.ones(3, 3))
+    before = torch.backends.cuda.matmul.fp32_precision
+    take_steps(lambda _: Soap([weight]).step(), [weight], range(1))
+    assert torch.backends.cuda.matmul.fp32_precision == before != "tf32"
 
 
 @pytest.mark.parametrize(
