@@ -30,6 +30,7 @@ from learners.reducers.optimizer_shard import merge_shards
 from learners.reducers.replica import find_by_digest
 from learners.replica.attack_hooks import AttackHooks
 from learners.replica.model_replica import SKIPPED as SKIPPED
+from learners.replica.rounding_trial import digest_after_trial
 from learners.replica.side_effects import parameters_preserved, require_equal_writes
 from learners.replica.validation import ValidatingReplica
 from learners.runtime.environment import deterministic_torch, fingerprint
@@ -281,6 +282,10 @@ class TorchLearner(ValidatingReplica):
 
         with deterministic_torch(self._threads):
             require_equal_writes(self._network, forward, batch.arrays, passes)
+
+    def try_optimizer(self) -> str:
+        """See `digest_after_trial`."""
+        return digest_after_trial(self._optimizer_plugin, self._parameters, self._threads)
 
     def _decays_weights(self) -> bool:
         plugin = self._optimizer_plugin

@@ -54,6 +54,11 @@ class Adam:
         factor = math.sqrt(batch_size / (self.lr_batch_size or batch_size))
         return dataclasses.replace(self, lr=factor * self.lr, lr_batch_size=batch_size)
 
+    def fuses(self, parameter: Tensor) -> bool:
+        """Return whether a parameter gets the fused kernel."""
+        plain = parameter.dtype == torch.float32 and parameter.is_contiguous()
+        return self.fused and plain and (parameter.is_cpu or parameter.is_cuda)
+
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalAdam:
         return FunctionalAdam(self, parameter_groups(parameters, self.lr, self.parts))
 
@@ -133,15 +138,15 @@ class FunctionalAdam(FunctionalOptimizer):
         for p in some:
             if not self.state[p]:
                 self.state[p] = {
-                    "step": torch.zeros((), device=p.device if self._fuses(p) else "cpu"),
+                    "step": torch.zeros((), device=p.device if self._settings.fuses(p) else "cpu"),
                     "exp_avg": torch.zeros_like(p),
                     "exp_avg_sq": torch.zeros_like(p),
                 }
-        fusable = [p for p in some if self._fuses(p)]
+        fusable = [p for p in some if self._settings.fuses(p)]
         if 0 < len(fusable) < len(some) and some[0].is_cuda:
             # The unfused code would read the step count of each fusable parameter from the GPU.
             self._update(fusable, lr, fused=True)
-            self._update([p for p in some if not self._fuses(p)], lr, fused=False)
+            self._update([p for p in some if not self._settings.fuses(p)], lr, fused=False)
         else:
             self._update(some, lr, fused=len(fusable) == len(some))
 
@@ -167,10 +172,6 @@ class FunctionalAdam(FunctionalOptimizer):
             eps=self._settings.eps,
             maximize=False,
         )
-
-    def _fuses(self, parameter: Tensor) -> bool:
-        plain = parameter.dtype == torch.float32 and parameter.is_contiguous()
-        return self._settings.fused and plain and (parameter.is_cpu or parameter.is_cuda)
 
 
 class FunctionalSGD(FunctionalOptimizer):

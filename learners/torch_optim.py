@@ -93,6 +93,7 @@ class Scheduled:
                 betas=plugin.betas,
                 eps=plugin.eps,
                 weight_decay=plugin.weight_decay,
+                fused=all(map(plugin.fuses, parameters.values())) or None,
             )
         elif type(plugin) is SGD:
             built = torch.optim.SGD(

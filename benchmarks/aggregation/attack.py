@@ -82,7 +82,7 @@ class Attacked:
         rule = build_rule(ReducerConfig(rule=self.name, max_byzantine=BYZANTINE))
         if sent.shape[1] == 1:  # the run tries the rule
             return rule(sent)
-        # See `learners.peers.robust.momentum`; these are divided by 1 - momentum.
+        # See `learners.peers.phases.momentum`; these are divided by 1 - momentum.
         shift = self.momentum * self._aggregate
         honest = sent[:-BYZANTINE] + shift
         attack, signs_at = ATTACKS[self.attack]

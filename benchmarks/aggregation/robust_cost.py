@@ -69,6 +69,13 @@ def config(learners: int, reducer: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def _held_bytes(reduction: DirectAllReduce) -> int:
+    """Only a rule that is divided by inner products, or not at all, needs its rows at once."""
+    scatter = reduction._scatter
+    is_copied = scatter.copies or not reduction._traits.by_column
+    return sum(rows.nbytes for rows in scatter._inbox.values()) if is_copied else 0
+
+
 def measure(learners: int, reducer: dict[str, Any]) -> Cost:
     """Run a few steps. The CPU time is that of the median step."""
     cpu_s: dict[int, list[float]] = defaultdict(list)  # by rank, for each step
@@ -84,8 +91,7 @@ def measure(learners: int, reducer: dict[str, Any]) -> Cost:
             try:
                 next(exchanges)
             except StopIteration as end:
-                inbox = sum(values.nbytes for values in reduction._inbox.values())
-                held_bytes.append(inbox + reduction._apply._stacked.nbytes)
+                held_bytes.append(_held_bytes(reduction))
                 return end.value
             finally:
                 steps[-1] += time.thread_time() - began

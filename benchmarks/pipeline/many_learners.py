@@ -36,6 +36,7 @@ STEPS_PER_OUTPUT = 4
 PAUSES, PAUSE_S = 4, 8.0  # in which waiting is measured; the first lets the data path fill up
 NODE_PROCESSES = ("transform", "window", "shard")
 PER_BOX = {"use": f"{__name__}:sample", "records": ["u"], "outputs": ["input", "target"]}
+RECOMMENDED = {"rule": "mixed_trimmed_mean", "max_byzantine": 1, "momentum": 0.8}
 WINDOWS = {"use": "transforms.fields:NextStep", "records": ["u"]}
 
 
@@ -51,6 +52,7 @@ class Case:
     boxes: int = 8
     windows: bool = False
     paced_as: int = 0
+    robust: bool = False  # whether the rule is the recommended one, instead of the mean
 
     def __str__(self) -> str:
         size = f"{self.nodes} nodes of {self.learners} learners and {self.boxes} boxes"
@@ -118,7 +120,7 @@ def config(contact: Path, case: Case) -> dict[str, Any]:
             "model": {"use": "learners.supervised:Supervised", "network": network},
             "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.01},
         },
-        "reducer": {"timeout_s": 600},
+        "reducer": {"timeout_s": 600, **(RECOMMENDED if case.robust else {})},
         "cluster": {"scheme": "gloo_collective"},
         "diagnosis": {"enabled": False},
     }

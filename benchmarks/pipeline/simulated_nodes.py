@@ -2,7 +2,8 @@
 
 The first node's reader, window actor and replay server are processes of their own. Those of the
 other nodes share one process per kind, and so do all learners. The learners compute nothing, and
-report what the ranks of the collective mean do in steps of 100 ms. The rest is a run's code.
+report what the ranks of the collective mean or of a robust rule do in steps of 100 ms. The rest is
+a run's code.
 
 Two cores cannot do the work of many nodes in real time. The learners then wait for longer than they
 report, so that the data keeps up with them as it would on a cluster.
@@ -16,9 +17,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import ray
 
 from learners.peers.collective import MEASURE_EVERY, REPORTERS
@@ -28,6 +31,7 @@ from workflow.averaging.blocks import Block, BlockReport, StepReport
 from workflow.averaging.schemes import GroupSpec
 from workflow.runtime import ray_executor
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.types import Array
 
 STEP_S = 0.1
 FIRST_NODE = ("transform-0", "window-0", "shard-0")
@@ -45,12 +49,33 @@ class SimulatedLearner:
 
     def listen(self, group: GroupSpec, shape: object) -> str:
         self._rank, self._size = group.rank, group.size
+        self._name = f"learner-{group.members[group.rank]}"
         return ""
 
     def connect(self, endpoints: object, *schedule: object) -> None:
         """Do nothing: no gradient is exchanged."""
 
     def train(self, block: Block, batches: Sequence[Any], *carried: object) -> BlockReport:
+        is_mean = self._real._aggregation.is_mean
+        steps = self._steps_of_mean(block) if is_mean else self._steps_of_rule(block)
+        seconds, weights = len(steps) * STEP_S, self._real.digest() if block.hashed else ""
+        return BlockReport(steps=steps, weights=weights, total_s=seconds, working_s=seconds)
+
+    def _steps_of_rule(self, block: Block) -> Sequence[StepReport]:
+        steps = []
+        for i, (step, inputs) in enumerate(block.steps.items(), 1):
+            reports_gram = self._rank == block.aggregators[0]
+            report = StepReport(
+                losses={self._name: ({"total": 1 / (1 + step)}, STEP_S)},
+                totals=[1 / (1 + step)] * len(inputs),
+                gram=_noisy_gram(len(inputs) + 1).copy() if reports_gram else None,
+                lr=0.01,
+                ended_s=i * STEP_S,
+            )
+            steps.append(report)
+        return steps
+
+    def _steps_of_mean(self, block: Block) -> Sequence[StepReport]:
         reports_all = not self._rank % math.ceil(self._size / REPORTERS)
         steps = []
         for i, (step, inputs) in enumerate(block.steps.items(), 1):
@@ -65,13 +90,13 @@ class SimulatedLearner:
                 ended_s=i * STEP_S,
             )
             steps.append(report)
-        seconds, weights = len(steps) * STEP_S, self._real.digest() if block.hashed else ""
-        return BlockReport(
-            steps=step_table.tabulate(steps) if self._size > step_table.MANY_RANKS else steps,
-            weights=weights,
-            total_s=seconds,
-            working_s=seconds,
-        )
+        return step_table.tabulate(steps) if self._size > step_table.MANY_RANKS else steps
+
+
+@cache
+def _noisy_gram(count: int) -> Array:
+    vectors = 1 + np.random.default_rng(0).standard_normal((count, 64))
+    return vectors @ vectors.T
 
 
 class Host:

@@ -18,6 +18,7 @@ import numpy as np
 from benchmarks.common.rows import row
 from workflow import plugins
 from workflow.averaging.blocks import Block, Checks, Contribution
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GroupSpec
 from workflow.types import Batch
 
@@ -44,7 +45,7 @@ def _start(fields: Mapping[str, Any]) -> None:
         arguments={"name": "learner", "model": model, "optimizer": Adam(lr=3e-4), "seed": 0},
         inline=False,
         name="learner",
-        aggregation=worker.Aggregation(rule=Mean(), gradients=len(RANKS), plain=True),
+        aggregation=Aggregation(rule=Mean(), gradients=len(RANKS)),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from typing import Any
 
 import torch
@@ -11,6 +12,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 FREE = {"empty", "new_empty", "empty_like", "lift_fresh", "_unsafe_view", "scalar_tensor"}
+OPTIMIZER = "_fused_adamw_"  # which a model of DDP has too
+LARGE_BYTES = 2**17  # from which an operation takes a CPU longer than its call
 WRITE_FIRST = {"copy_", "zero_", "fill_", "_foreach_copy_"}  # they do not read their first argument
 ONLY_SHAPE = {"zeros_like", "new_zeros", "new_full"}
 PRODUCTS = {"mm", "bmm", "addmm_", "baddbmm_"}
@@ -26,19 +29,25 @@ class DeviceWork(TorchDispatchMode):
         flops: Of the matrix products in float32 and float64.
         tf32_flops: Of those that may use TF32.
         decomposed: The side of each matrix whose eigenvectors were computed.
+        large_s: The time that this CPU spent in large operations, which a GPU would take over.
     """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.kernels = self.memory_bytes = self.flops = self.tf32_flops = 0
+        self.large_s = 0.0
         self.decomposed: list[int] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        began = time.perf_counter()
         result = func(*args, **(kwargs or {}))
+        took_s = time.perf_counter() - began
         name = func.overloadpacket.__name__
         if func.namespace == "aten" and not (func.is_view or name in FREE):
+            touched = sum(map(_bytes, _touched(name, args, result)))
             self.kernels += 1
-            self.memory_bytes += sum(map(_bytes, _touched(name, args, result)))
+            self.memory_bytes += touched * (name != OPTIMIZER)
+            self.large_s += took_s * (touched >= LARGE_BYTES)
         if name in PRODUCTS:
             self._add_product(*args[-2:])
         if name == "_linalg_eigh":

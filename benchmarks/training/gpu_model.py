@@ -1,7 +1,9 @@
-"""Count what a step of the collective mean does, and estimate its rate on many GPUs from that.
+"""Count what a training step does, and estimate its rate on many GPUs from that.
 
 The counts come from one real learner on the CPU, whose back end stands in for NCCL and all peers.
-The cost of the driver and of ingest comes from `many_learners`.
+Those of the collective mean are taken here, and those of a robust rule in `robust_step`. The cost
+of the driver and of ingest comes from `many_learners`. DDP has the mean and Adam in all cases.
+
 The estimate is a model: nothing here has run on a GPU.
 """
 
@@ -22,23 +24,27 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.aggregation import robust_cost
 from benchmarks.common.rows import row, show, timed
 from benchmarks.pipeline import many_learners
+from benchmarks.training import robust_step
+from benchmarks.training.device_work import DeviceWork
 from benchmarks.training.one_gpu import TENSORS, Waiting
+from benchmarks.training.robust_step import RobustCounts
+from learners.components import soap
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.peers import worker
+from learners.peers.chunks import MAX_BUCKETS
 from learners.peers.collective import MEASURE_EVERY
 from learners.peers.distributed import GlooTransport
 from learners.reducers.rules import Mean
 from learners.unet import UNet
 from workflow.averaging.blocks import Block, Checks, Contribution
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
-ROBUST_RANKS = (8,)  # all of them run in one process
 STEPS = 20  # fewer than `MEASURE_EVERY`, so that only the group's first is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
@@ -48,10 +54,14 @@ GRADIENT_GB = 0.4
 RING_GB_PER_S = 80.0  # bus bandwidth of an all-reduce over a node's four cards
 MEMORY_GB_PER_S = 1300.0
 LATENCY_MS = 0.015  # of a small all-reduce, for each doubling of the ranks
-LAUNCH_MS = 0.05  # for the host to post an all-reduce
+LAUNCH_MS = 0.05  # for the host to post a collective
 OPTIMIZER_MS = 2.5
-HOST_GB_PER_S = 20.0  # between a GPU and its host
-TCP_GB_PER_S = 3.0  # of one learner, with a robust rule
+CARD_GB_PER_S = RING_GB_PER_S / GPUS_PER_NODE  # an all-to-all has only its GPU's own card
+TRANSFER_MS = 0.001  # for the host to post each send and receipt of an all-to-all
+KERNEL_MS = 0.008  # for the host to launch one
+WAIT_MS = 0.1  # until the host notices that the GPU or NCCL has finished
+TFLOPS, TF32_TFLOPS = 14.0, 110.0  # 70 % of the peaks; the first is for float32 and float64
+EIGH_MS = 28.0  # for a side of 1024 in float64, which may be off by a factor of two
 DDP_LAST_BUCKET = 1 / 16  # of the gradient: 25 MB
 
 
@@ -91,9 +101,7 @@ class EqualPeers:
 def rank_of(size: int, model: Model, backend: EqualPeers) -> Iterator[tuple[worker.Worker, int]]:
     """Yield a connected learner, and its number of buckets."""
     learner = TorchLearner(name="0", model=model, optimizer=Adam(lr=1e-6), seed=0)
-    rank = worker.Worker(
-        learner, name="0", aggregation=worker.Aggregation(rule=Mean(), gradients=size)
-    )
+    rank = worker.Worker(learner, name="0", aggregation=Aggregation(rule=Mean(), gradients=size))
     rank.warm_up(batch(0))
     shape = rank.describe("127.0.0.1", (), None, None)[1]
     assert shape is not None
@@ -189,24 +197,60 @@ def estimate(counts: Counts, ranks: int, compute_ms: float, own_ms: float) -> tu
     return step_ms + (checked_ms + validation_ms) / MEASURE_EVERY, ddp_ms
 
 
-def robust_ms(ranks: int) -> float:
-    """Return what the recommended robust setting adds to the passes of a step, for f = 1.
-
-    Its traffic and its time on one core are those of an inline run, scaled to the gradient's size.
-    """
-    cost = robust_cost.measure(ranks, robust_cost.MIXING | {"momentum": 0.8})
-    cpu_ms = cost.cpu_ms * 1e9 * GRADIENT_GB / robust_cost.GRADIENT_BYTES
-    transfers_s = GRADIENT_GB * (2 / HOST_GB_PER_S + cost.gradients_sent / TCP_GB_PER_S)
-    return cpu_ms + 1e3 * transfers_s + OPTIMIZER_MS
+def device_ms(work: DeviceWork | RobustCounts) -> float:
+    """Return the time to launch and run some kernels. No two of these costs overlap."""
+    memory_ms = 1e-6 * work.memory_bytes / MEMORY_GB_PER_S
+    return work.kernels * KERNEL_MS + memory_ms + 1e-9 * work.flops / TFLOPS
 
 
-def coordination_ms(ranks: int, *, quick: bool) -> float:
+def robust_ms(counts: RobustCounts, ranks: int, compute_ms: float) -> float:
+    """Return the milliseconds per step with the recommended robust setting."""
+    leaving_node = (ranks - GPUS_PER_NODE) / (ranks - 1)
+    early_ms, late_ms = (
+        1e-6 * sent * leaving_node / CARD_GB_PER_S
+        for sent in (counts.early_bytes, counts.late_bytes)
+    )
+    # The first bucket is complete after its share of the backward pass.
+    hiding_ms = 2 / 3 * compute_ms * (1 - 1 / MAX_BUCKETS)
+    ring_ms = 1e-6 * counts.ring_bytes / RING_GB_PER_S
+    latency_ms = counts.waits * LATENCY_MS * math.log2(ranks)
+    network_ms = max(0.0, early_ms - hiding_ms) + late_ms + ring_ms + latency_ms
+    calls_ms = counts.calls * LAUNCH_MS + counts.transfers * TRANSFER_MS
+    waits_ms = (counts.reads + counts.waits) * WAIT_MS
+    validation_ms = compute_ms / 3 / MEASURE_EVERY
+    added_ms = device_ms(counts) + network_ms + calls_ms + waits_ms + counts.host_ms
+    return compute_ms + validation_ms + OPTIMIZER_MS + added_ms
+
+
+def soap_ms() -> dict[str, float]:
+    """Return the mean time of `Soap` for a transformer of 100 million parameters, by phase."""
+    with torch.device("meta"):
+        network = nn.Sequential(*(nn.TransformerEncoderLayer(1024, 16, 4096) for _ in range(8)))
+    optimizer = soap.Soap(network.parameters())
+    for parameter in network.parameters():
+        parameter.grad = torch.empty_like(parameter)
+    optimizer.step()
+    times_ms = []
+    for _ in range(2):  # the second step decomposes the matrices, and the third does not
+        with DeviceWork() as work:
+            optimizer.step()
+        eigh_ms = sum(EIGH_MS * (side / 1024) ** 2 for side in work.decomposed)
+        times_ms.append(device_ms(work) + 1e-9 * work.tf32_flops / TF32_TFLOPS + eigh_ms)
+    refresh_ms, usual_ms = times_ms
+    periods = {"before": soap.REFRESH_EVERY, "from": soap.LATE_REFRESH_EVERY}
+    return {
+        f"{phase} step {soap.LATE}": usual_ms + (refresh_ms - usual_ms) / period
+        for phase, period in periods.items()
+    }
+
+
+def coordination_ms(ranks: int, *, quick: bool, robust: bool = False) -> float:
     """Return the CPU time per step of the busiest process that is not a learner.
 
     These processes work beside the learners, so a step takes at least this long. It is measured on
     a simulated cluster, with one box per GPU and output.
     """
-    case = many_learners.Case(ranks // GPUS_PER_NODE, GPUS_PER_NODE, GPUS_PER_NODE)
+    case = many_learners.Case(ranks // GPUS_PER_NODE, GPUS_PER_NODE, GPUS_PER_NODE, robust=robust)
     costs = many_learners.measure(case, rounds=1 if quick else 3)
     return max(costs.get(kind, 0.0) for kind in ("driver", *many_learners.NODE_PROCESSES))
 
@@ -230,19 +274,39 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
         counts = count(build, RANKS[0])
         for when, share in (("just before", counts.before), ("once", counts.after)):
             rows.append(row(f"{name}: under way {when} 90 % is computed", "%", 100 * share))
+    of_soap = soap_ms()
     for ranks in RANKS[:2] if quick else RANKS:
-        counts, least_ms = count(unet, ranks), coordination_ms(ranks, quick=quick)
-        rows.append(row(f"{ranks} GPUs: driver or ingest", "ms", least_ms))
-        rows.append(row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls))
-        own_ms = host_ms(ranks)
-        rows.append(row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms))
-        added_ms = robust_ms(ranks) if ranks in ROBUST_RANKS else None
-        for compute_ms in (100, 30):
-            ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
-            case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
-            rows.append(row(f"{case}, learners alone", "ms", ours, "DDP", ddp))
-            rows.append(row(case, "ms", max(ours, least_ms), "DDP", ddp))
-            if added_ms is not None:
-                rows.append(row(f"{case}, robust rule", "ms", compute_ms + added_ms, "DDP", ddp))
-    show("The collective mean on many ranks", rows, 2)
+        rows += _rows_for(ranks, count(unet, ranks), of_soap, quick=quick)
+    show("Steps on many GPUs", rows, 2)
+    return rows
+
+
+def _rows_for(
+    ranks: int, counts: Counts, of_soap: dict[str, float], *, quick: bool
+) -> list[dict[str, Any]]:
+    own_ms = host_ms(ranks)
+    least_ms = coordination_ms(ranks, quick=quick)
+    robust = robust_step.count(ranks, robust_step.VALUES // (100 if quick else 1))
+    robust_least_ms = 0.0 if quick else coordination_ms(ranks, quick=quick, robust=True)
+    rows = [
+        row(f"{ranks} GPUs: driver or ingest", "ms", least_ms),
+        row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls),
+        row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms),
+        *(row(f"robust rule, {ranks} ranks: {key}", "", n) for key, n in robust._asdict().items()),
+    ]
+    if not quick:
+        rows.append(row(f"robust rule, {ranks} GPUs: driver or ingest", "ms", robust_least_ms))
+    for compute_ms in (100, 30):
+        ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
+        with_rule = robust_ms(robust, ranks, compute_ms)
+        steps_ms = {
+            "learners alone": ours,
+            "the mean": max(ours, least_ms),
+            "robust rule, learners alone": with_rule,
+            "robust rule": max(with_rule, robust_least_ms),
+        }
+        for phase, optimizer_ms in of_soap.items():
+            steps_ms[f"Soap {phase}"] = max(ours - OPTIMIZER_MS + optimizer_ms, least_ms)
+        case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
+        rows += [row(f"{case}, {name}", "ms", ms, "DDP", ddp) for name, ms in steps_ms.items()]
     return rows

@@ -31,7 +31,7 @@ LEAST_VALUES = 2**22  # that they may have in any network
 FEW_INPUTS = 16  # up to which a layer has the full learning rate
 REFRESH_EVERY = 40  # steps between two eigendecompositions
 EARLY_REFRESHES = (2, 4, 8, 16)  # steps
-LATE = 1000  # the step from which they are rarer
+LATE = 4000  # the step from which they are rarer
 LATE_REFRESH_EVERY = 200
 BATCH_VALUES = 2**24  # in one stack of several matrices, which limits the temporary memory
 
@@ -49,7 +49,7 @@ class Soap(torch.optim.Optimizer):
     larger. The shortest sides of the weight matrices get an eigenbasis first, and none that is
     longer than 1024. A bias is updated as by AdamW.
 
-    The eigenbases are computed anew every 40 steps, and from step 1000 on every 200. On a GPU, the
+    The eigenbases are computed anew every 40 steps, and from step 4000 on every 200. On a GPU, the
     products with them use TF32.
 
     Args:

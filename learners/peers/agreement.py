@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import numpy as np
 import torch
 
-from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport
+from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Routes, Transport
 from workflow.arrays.digests import DIGEST_BYTES
 from workflow.averaging.blocks import Claim, Contribution, Fault, FaultKind, StepReport
 from workflow.types import Array
+
+WORDS = 2  # float32 values that carry an 8-byte number
+NO_ROUTES = Routes({}, {}, 0)
 
 
 class Disagreement(ExchangeFailed):
@@ -21,42 +24,91 @@ class Disagreement(ExchangeFailed):
         self.fault = fault
 
 
-class AllGather:
-    """Sends a vector of 8-byte numbers to all ranks, along with other messages."""
+class Mailbox:
+    """Exchanges vectors of 8-byte numbers between the ranks' hosts, along with other messages."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        group = transport.group
-        self._peers = [rank for rank in range(group.size) if rank != group.rank]
         self._outgoing = [torch.empty(0), torch.empty(0)]
-        self._incoming: dict[int, torch.Tensor] = {}
+        self._layout: object = None
 
     def __call__(
-        self, vector: Array, send: Messages | None = None, receive: Messages | None = None
+        self,
+        values: Array,
+        spans: Sequence[tuple[int, int]],
+        sizes: Sequence[int],
+        others: Routes = NO_ROUTES,
+        after: Sequence[Callable[[], object]] = (),
     ) -> Exchanges[tuple[Array, Messages]]:
-        """Return all vectors (ranks, n), and the other tensors that arrived."""
+        """Return the joined vectors from all ranks, including this one, and the other tensors.
+
+        Args:
+            values: What this rank sends.
+            spans: The range of those that each rank gets.
+            sizes: The length of the vector from each rank.
+            others: Further tensors.
+            after: The waits of earlier exchanges, which are finished first.
+        """
         transport = self._transport
-        send = send or {}
-        receive = receive or {}
-        words = torch.from_numpy(vector.view(np.float32))
+        rank = transport.group.rank
+        if (len(values), spans, sizes) != self._layout:
+            self._layout = len(values), spans, sizes
+            self._allocate(len(values), spans, sizes)
         self._outgoing.reverse()  # peers may still read the previous vector
-        if len(self._outgoing[0]) < len(words):
-            self._outgoing[0] = transport.allocate(2 * len(words))
-        sent = self._outgoing[0][: len(words)].copy_(words)
-        resized = any(len(buffer) != len(sent) for buffer in self._incoming.values())
-        if resized or not self._incoming:
-            self._incoming = {peer: torch.empty_like(sent) for peer in self._peers}
-        wait = transport.start(
-            {peer: [sent, *send.get(peer, ())] for peer in self._peers},
-            {peer: [self._incoming[peer], *receive.get(peer, ())] for peer in self._peers},
-        )
+        self._sent.reverse()
+        self._outgoing[0][: WORDS * len(values)].copy_(torch.from_numpy(values.view(np.float32)))
+        send = {peer: [one, *others.send.get(peer, ())] for peer, one in self._sent[0].items()}
+        receive = {peer: [one, *others.receive.get(peer, ())] for peer, one in self._from.items()}
+        wait = transport.all_to_all(Routes(send, receive, 1 + others.depth))
         yield
+        for earlier in after:
+            earlier()
         received = wait()
-        table = np.empty((transport.group.size, len(vector)), vector.dtype)
-        table[transport.group.rank] = vector
-        for peer in self._peers:
-            table[peer] = received[peer][0].numpy().view(vector.dtype)
-        return table, {peer: received[peer][1:] for peer in self._peers}
+        for peer, target in self._from.items():
+            if received[peer][0] is not target:  # a view of the peer's memory
+                target.copy_(received[peer][0])
+        joined = self._incoming.cpu().numpy().view(values.dtype).copy()
+        joined[self._own] = values[slice(*spans[rank])]
+        return joined, {peer: received[peer][1:] for peer in others.receive}
+
+    def _allocate(self, size: int, spans: Sequence[tuple[int, int]], sizes: Sequence[int]) -> None:
+        transport = self._transport
+        rank = transport.group.rank
+        if len(self._outgoing[0]) < WORDS * size:
+            self._outgoing = [transport.allocate(2 * WORDS * size) for _ in range(2)]
+        peers = [peer for peer in range(transport.group.size) if peer != rank]
+        self._sent = [
+            {peer: buffer[WORDS * spans[peer][0] : WORDS * spans[peer][1]] for peer in peers}
+            for buffer in self._outgoing
+        ]
+        words = [WORDS * length for length in sizes]
+        self._incoming = torch.empty(sum(words), dtype=torch.float32, device=transport.device)
+        parts = self._incoming.split_with_sizes(words)
+        self._from = {peer: parts[peer] for peer in peers}
+        self._own = slice(sum(sizes[:rank]), sum(sizes[: rank + 1]))
+
+
+class AllGather:
+    """Sends one vector of 8-byte numbers to all ranks, along with other messages."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._mailbox = Mailbox(transport)
+        self._ranks = transport.group.size
+
+    def __call__(
+        self,
+        vector: Array,
+        send: Messages | None = None,
+        receive: Messages | None = None,
+        depth: int = 0,
+        after: Sequence[Callable[[], object]] = (),
+    ) -> Exchanges[tuple[Array, Messages]]:
+        """Return all vectors (ranks, n), and the other tensors that arrived; see `Mailbox`."""
+        spans = [(0, len(vector))] * self._ranks
+        sizes = [len(vector)] * self._ranks
+        others = Routes(send or {}, receive or {}, depth)
+        joined, received = yield from self._mailbox(vector, spans, sizes, others, after)
+        return joined.reshape(self._ranks, -1), received
 
 
 def own_losses(inputs: Sequence[Contribution], report: StepReport) -> list[float]:

@@ -10,19 +10,19 @@ from itertools import pairwise
 import numpy as np
 from torch import Tensor
 
-from learners.reducers.angles import symmetrise
-from learners.reducers.gram_rules import works_by_column
 from learners.reducers.means import mean_and_gram
-from learners.reducers.pairwise import precise_gram
+from learners.reducers.pairwise import mirrored
 from learners.reducers.reducer import all_finite
-from learners.reducers.rules import Mean, protect_statistics
+from learners.reducers.rules import Mean, apply_rule, protected, takes_blocks
+from learners.reducers.tensors import Rows, column_blocks, inner_products
 from workflow.averaging.blocks import Block
+from workflow.averaging.traits import RuleTraits
 from workflow.protocols import Rule
 from workflow.types import Array
 
 BUCKET = 2**20  # values from which a separate transfer pays off
 MAX_BUCKETS = 8
-COLUMNS = 2**15  # stacked at a time, so that they stay in the cache
+ALIGNMENT = 64  # values; with it, no result depends on where a vectorised loop ends
 
 
 @dataclass(frozen=True)
@@ -32,21 +32,24 @@ class Chunk:
     first: int
     last: int
     owners: tuple[int, ...]
+    index: int = 0  # among the chunks of its bucket, including empty ones
 
     def of(self, flat: Tensor) -> Tensor:
         return flat[self.first : self.last]
 
 
-def bucket_ranges(size: int, parameters: int) -> list[tuple[int, int]]:
+def bucket_ranges(size: int, parameters: int, chunks: int = 1) -> list[tuple[int, int]]:
     """Split a flat gradient in the order in which the backward pass completes it.
 
-    The values after the first `parameters`, such as changes of buffers, are complete last.
+    The values after the first `parameters`, such as changes of buffers, are complete last. All
+    other buckets can be divided into so many `chunks` of one size.
     """
     count = min(MAX_BUCKETS, math.ceil(parameters / BUCKET))
     if count < 2:
         return [(0, size)]
-    edges = [parameters * i // count for i in range(count + 1)]
-    return [*reversed([*pairwise(edges)]), (parameters, size)]
+    unit = ALIGNMENT * chunks
+    edges = [parameters * i // count // unit * unit for i in range(count + 1)]
+    return [*reversed([*pairwise(edges)]), (edges[-1], size)]
 
 
 def split(first: int, last: int, block: Block, count: int) -> list[Chunk]:
@@ -60,15 +63,26 @@ def split_among(first: int, last: int, owners: Sequence[tuple[int, ...]]) -> lis
     """Divide a range evenly, into one chunk for each tuple of ranks. Empty chunks are omitted."""
     count = len(owners)
     edges = [first + (last - first) * i // count for i in range(count + 1)]
-    ranges = zip(pairwise(edges), owners, strict=True)
-    return [Chunk(begin, end, ranks) for (begin, end), ranks in ranges if begin < end]
+    chunks = [Chunk(edges[i], edges[i + 1], ranks, i) for i, ranks in enumerate(owners)]
+    return [chunk for chunk in chunks if chunk.first < chunk.last]
+
+
+def put_update(rule: Rule, rows: Rows, out: Tensor, *, buffers: int | None) -> None:
+    """Write a rule's result for the rows to `out`. For `buffers`, see `protect_statistics`.
+
+    Raises:
+        ValueError: The rule needs more rows, or has returned another shape.
+    """
+    for columns, block in column_blocks(rows, whole=not takes_blocks(rule)):
+        update = apply_rule(rule, block)
+        if buffers is not None:
+            later = len(out) - columns.stop
+            update = protected(block, update, min(max(0, buffers - later), len(update)))
+        out[columns] = update
 
 
 class ChunkAggregator:
-    """Applies rules to chunks, in reused memory."""
-
-    def __init__(self) -> None:
-        self._stacked: Array = np.empty(0, np.float32)
+    """Applies a rule to one chunk on the host."""
 
     def __call__(
         self, rule: Rule, rows: Sequence[Tensor], out: Tensor, *, buffers: int | None, measure: bool
@@ -76,7 +90,7 @@ class ChunkAggregator:
         """Write the rule's result to `out`. For `buffers`, see `protect_statistics`.
 
         Returns:
-            The inner products of the rows and the result, or zeros unless they are to be measured.
+            The inner products of the rows and the result, also unless they are to be measured.
 
         Raises:
             ValueError: The rule needs more rows, or a row or its result is unusable.
@@ -85,40 +99,11 @@ class ChunkAggregator:
             end = len(out) - (buffers or 0)  # their changes would hide the size of the gradients
             products: Array = _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
         else:
-            products = self._apply(rule, [r.numpy() for r in rows], out.numpy(), buffers, measure)
+            put_update(rule, rows, out, buffers=None if RuleTraits.of(rule).by_column else buffers)
+            products = mirrored(inner_products([*rows, out]).numpy())
         if not np.isfinite(products).all():
             raise ValueError(f"{rule} returned non-finite values")
         return products
-
-    def _apply(
-        self, rule: Rule, rows: Sequence[Array], out: Array, buffers: int | None, measure: bool
-    ) -> Array:
-        from learners.reducers import kernels  # small means do not need numba
-
-        height = len(rows) + 1  # the last row is for the result
-        width = COLUMNS if works_by_column(rule) else len(out)
-        if len(self._stacked) < height * width:
-            self._stacked = np.empty(height * width, np.float32)
-        gram = np.zeros((height, height))
-        for first in range(0, len(out), width):
-            result = out[first : first + width]
-            stacked = self._stacked[: height * len(result)].reshape(height, -1)
-            for target, row in zip(stacked, rows, strict=False):
-                target[:] = row[first : first + width]
-            values = rule(stacked[:-1])
-            if np.shape(values) != result.shape:
-                raise ValueError(f"{rule} returned shape {np.shape(values)}")
-            result[:] = values
-            if buffers is not None:
-                later = len(out) - first - len(result)
-                here = min(max(0, buffers - later), len(result))
-                protect_statistics(rule, stacked[:-1], result, buffers=here)
-            stacked[-1] = result
-            if measure:
-                kernels.add_products(stacked, gram)
-            elif not all_finite(stacked.reshape(-1)):
-                raise ValueError(f"{rule} returned non-finite values")
-        return symmetrise(gram, [*rows, out]) if measure else gram
 
 
 def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
@@ -128,12 +113,6 @@ def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
     return mean_and_gram([row.numpy()[part] for row in rows], result)[1]
 
 
-def finite_gram(rows: Sequence[Tensor]) -> Array:
-    """Return the inner products (k, k) of the rows, with zeros for those that are not finite."""
-    gram = precise_gram([row.numpy() for row in rows])
-    return np.where(np.isfinite(gram), gram, 0.0)
-
-
 def is_finite(values: Tensor) -> bool:
     """Return whether a 1-D tensor has only finite values."""
-    return all_finite(values.numpy())
+    return all_finite(values.numpy()) if values.is_cpu else bool(values.isfinite().all())

@@ -33,6 +33,7 @@ from learners.peers.transport import (
     ExchangeFailed,
     ExchangeTimeout,
     Messages,
+    Routes,
     Transport,
     peer_disconnected,
 )
@@ -57,8 +58,16 @@ def _failure(error: Exception, otherwise: ExchangeFailed) -> Exception:
     return otherwise
 
 
+def _by_rank(messages: Messages, place: int, tensors: list[Tensor]) -> list[Tensor]:
+    """Enter the tensor at one place of each message into a list, and return that."""
+    for peer, message in messages.items():
+        if place < len(message):
+            tensors[peer] = message[place]
+    return tensors
+
+
 class ProcessGroupTransport(Transport):
-    """Sums and point-to-point transfers in a process group."""
+    """Collectives and point-to-point transfers in a process group."""
 
     def __init__(self, group: GroupSpec) -> None:
         super().__init__(group)
@@ -89,19 +98,40 @@ class ProcessGroupTransport(Transport):
         self._call(self._open)
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
-        self._store.raise_if_ended()
-        self.sent_bytes += sum(t.nbytes for tensors in send.values() for t in tensors)
-        self._pending.append([])
-        try:
-            self._post(send, receive)
-        except RuntimeError as e:
-            raise _failure(e, peer_disconnected(e)) from None
+        return self._exchange(partial(self._post, send, receive), send, receive)
+
+    def all_gather(self, out: Tensor, own: Tensor) -> Callable[[], None]:
+        def post() -> None:
+            with self._using() as backend:
+                self._pending[-1].append((None, backend._allgather_base(out, own)))
+
+        self.sent_bytes += own.nbytes * (self.group.size - 1)
+        self._begin(post)
+        return self._wait_for_oldest
+
+    def _exchange(
+        self, post: Callable[[], None], send: Messages, receive: Messages
+    ) -> Callable[[], Messages]:
+        self.sent_bytes += sum([t.nbytes for tensors in send.values() for t in tensors])
+        self._begin(post)
 
         def wait() -> Messages:
-            self._call(self._finish_oldest)
+            self._wait_for_oldest()
             return receive
 
         return wait
+
+    def _begin(self, post: Callable[[], None]) -> None:
+        """Let a function add the transfers of a new exchange to `_pending`."""
+        self._store.raise_if_ended()
+        self._pending.append([])
+        try:
+            post()
+        except RuntimeError as e:
+            raise _failure(e, peer_disconnected(e)) from None
+
+    def _wait_for_oldest(self) -> None:
+        self._timed_call(self._finish_oldest)
 
     def all_reduce(self, values: Tensor) -> Callable[[], None]:
         size = self.group.size
@@ -116,11 +146,16 @@ class ProcessGroupTransport(Transport):
         return self._wait_for_sums
 
     def _wait_for_sums(self) -> None:
+        self._timed_call(self._finish_sums)
+
+    def _timed_call(self, function: Callable[[], None]) -> None:
+        """Count all of a call as waiting, also if it waits for no peer in particular."""
+        waited_s = self.waited_s
         began = time.perf_counter()
         try:
-            self._call(self._finish_sums)
+            self._call(function)
         finally:
-            self.waited_s += time.perf_counter() - began
+            self.waited_s = waited_s + time.perf_counter() - began
 
     def _finish_sums(self) -> None:
         while self._works:
@@ -214,7 +249,7 @@ class GlooTransport(ProcessGroupTransport):
 
 
 class NcclCollectives(ProcessGroupTransport):
-    """Sums between GPUs, without a copy to host memory.
+    """Collectives between GPUs, without a copy to host memory.
 
     NCCL's kernels wait for a dead peer until the communicator is aborted, and the main thread may
     be waiting for those kernels. The rendezvous thread therefore aborts.
@@ -231,6 +266,8 @@ class NcclCollectives(ProcessGroupTransport):
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(group.timeout_s)))
         # Otherwise the first sum of each size connects, and waits for its peers in the caller.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+        # Otherwise a transfer between two ranks may pass through a third on the sender's node.
+        os.environ.setdefault("NCCL_PXN_DISABLE", "1")
         if names := interfaces_with(group.addresses):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", "=" + ",".join(names))
         self._in_nccl = threading.Lock()  # NCCL forbids aborting during another thread's call
@@ -257,6 +294,20 @@ class NcclCollectives(ProcessGroupTransport):
             # The first call creates the communicator, and waits for all ranks.
             first = self._backend.allreduce([torch.zeros(1, device=self.device)])
         self._finish(first)
+
+    def all_to_all(self, routes: Routes) -> Callable[[], Messages]:
+        # The call may wait for peers to connect, so it runs in the thread.
+        post = partial(self._post_to_all, routes, torch.cuda.current_stream(self.device))
+        return self._exchange(partial(self._call, post), routes.send, routes.receive)
+
+    def _post_to_all(self, routes: Routes, stream: torch.cuda.Stream) -> None:
+        """Each call takes one tensor for every rank, which may be empty."""
+        with self._using() as backend, torch.cuda.stream(stream):
+            nothing = torch.empty(0, dtype=torch.float32, device=self.device)
+            for place in range(routes.depth):
+                incoming = _by_rank(routes.receive, place, [nothing] * self.group.size)
+                outgoing = _by_rank(routes.send, place, [nothing] * self.group.size)
+                self._pending[-1].append((None, backend.alltoall(incoming, outgoing)))
 
     @contextmanager
     def _using(self) -> Iterator[Any]:

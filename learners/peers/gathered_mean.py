@@ -19,8 +19,6 @@ from learners.reducers.rules import mean_of_rows
 from workflow.averaging.blocks import StepReport
 from workflow.types import Array
 
-MAX_VALUES = 2**15  # in all gradients of a step
-
 
 class GatheredMean(DirectAllReduce):
     """For learners on one host. Steps whose digests are compared take the direct all-reduce."""

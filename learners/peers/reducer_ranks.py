@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from learners.peers.chunks import Chunk, split, split_among
-from learners.peers.direct import DirectAllReduce, Finding, Owners, Rows
+from learners.peers.direct import DirectAllReduce
+from learners.peers.phases.aggregation import ChunkRows, Finding, Owners
 from learners.reducers.angles import gram_matrix
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Contribution, StepReport
@@ -50,11 +51,11 @@ class PluginAllReduce(DirectAllReduce):
 
     plugin: ReducerPlugin
 
-    def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
-        return [(0, self._size)]
+    def _buckets(self, block: Block) -> list[list[Chunk]]:
+        return [split(0, self._size, block, 1)]
 
-    def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
-        return split(first, last, block, 1)
+    def _is_exact(self) -> bool:
+        return True
 
     def _shares_norms(self) -> bool:
         return False
@@ -64,7 +65,7 @@ class PluginAllReduce(DirectAllReduce):
         self._findings: dict[Owners, Finding] = {}
 
     def _aggregate(
-        self, rows: Rows, left_out: frozenset[int], report: StepReport
+        self, rows: ChunkRows, left_out: frozenset[int], report: StepReport
     ) -> dict[Owners, Finding]:
         for chunk, all_rows in rows.items():
             if chunk.owners not in self._findings:
@@ -116,15 +117,15 @@ class ShardedPluginAllReduce(PluginAllReduce):
     another chunk's reducer leaves out a gradient, it is called again, with NaN in that gradient.
     """
 
-    def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
-        return split_among(first, last, block.chunk_owners)
+    def _buckets(self, block: Block) -> list[list[Chunk]]:
+        return [split_among(0, self._size, block.chunk_owners)]
 
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
         super().begin(step, inputs, own)
         self._rejected = ()  # only the class knows which gradients it can use
 
     def _aggregate(
-        self, rows: Rows, left_out: frozenset[int], report: StepReport
+        self, rows: ChunkRows, left_out: frozenset[int], report: StepReport
     ) -> dict[Owners, Finding]:
         for chunk, all_rows in rows.items():
             first = self._findings.get(chunk.owners)

@@ -29,7 +29,6 @@ class Reduction(ABC):
     Attributes:
         checker: Checks each step.
         carried: The state of compression by key, which passes from block to block.
-        residuals: The same for `Momentum`.
         all_used: The last update is known to flag no parameter as unused.
         corrupt: Simulates an attack on what this rank aggregates, given that and the step.
     """
@@ -37,7 +36,6 @@ class Reduction(ABC):
     def __init__(self) -> None:
         self.checker = StepChecker()
         self.carried: dict[str, Any] | None = None
-        self.residuals: dict[str, Any] = {}
         self.all_used = False
         self.corrupt: Callable[[Array, int], Array] | None = None
         self.gradients: list[Tensor] = []  # buffers for this rank's own, if each needs one

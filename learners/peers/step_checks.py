@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import statistics
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -60,12 +60,6 @@ class StepChecker:
         if self._checksum is None or not self.checks.weights:
             return torch.zeros((), dtype=torch.float64)
         return self._checksum()
-
-    def own_squares(self, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> list[float]:
-        """Return the squared norm of each gradient, or 0 for those that other ranks computed."""
-        measured = own if self.checks.gradients else {}
-        squares = {name: gradient_square(flat, self.buffers) for name, flat in measured.items()}
-        return [float(squares.get(gradient.name, 0.0)) for gradient in inputs]
 
     def check(
         self,

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import reduce
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -26,6 +26,14 @@ Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank
 Result = TypeVar("Result")
 # Work that yields before it waits for peers, so that the ranks of an inline run can take turns.
 Exchanges = Generator[None, None, Result]
+
+
+class Routes(NamedTuple):
+    """One rank's part of an exchange; see `Transport.start`."""
+
+    send: Messages
+    receive: Messages
+    depth: int  # no rank sends another more tensors; all ranks state the same number
 
 
 def complete(work: Exchanges[Result]) -> Result:
@@ -104,6 +112,27 @@ class Transport(ABC):
             ExchangeFailed. They are the given buffers, or read-only views that are valid until the
             next exchange starts.
         """
+
+    def all_to_all(self, routes: Routes) -> Callable[[], Messages]:
+        """Like `start`, for an exchange that NCCL can take in a few calls for all peers."""
+        return self.start(routes.send, routes.receive)
+
+    def all_gather(self, out: Tensor, own: Tensor) -> Callable[[], None]:
+        """Start filling a vector with equal parts from all ranks, which may be relayed by others.
+
+        Returns:
+            A function that waits for it, or raises ExchangeFailed.
+        """
+        parts = dict(enumerate(out.view(self.group.size, -1)))
+        parts.pop(self.group.rank).copy_(own)
+        finish = self.start(dict.fromkeys(parts, (own,)), {i: [part] for i, part in parts.items()})
+
+        def wait() -> None:
+            received = finish()
+            for peer, part in parts.items():
+                part.copy_(received[peer][0])
+
+        return wait
 
     def all_reduce(self, values: Tensor) -> Callable[[], None]:
         """Start replacing a contiguous 1-D tensor with its sum over all members.

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,16 +19,17 @@ from learners.data.batches import gathered
 from learners.learner import LARGE, TorchLearner
 from learners.networks import global_rng_preserved
 from learners.peers.adapters import Adapter, adapt, copy_gradient
-from learners.peers.agreement import Disagreement
+from learners.peers.agreement import AllGather, Disagreement
 from learners.peers.capabilities import capabilities
 from learners.peers.checksums import CheckedTransport
 from learners.peers.collective import CollectiveMean
 from learners.peers.direct import DirectAllReduce
 from learners.peers.equivocation import Equivocator
-from learners.peers.gathered_mean import MAX_VALUES, GatheredMean
+from learners.peers.gathered_mean import GatheredMean
 from learners.peers.in_process import InProcessTransport
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.overlap import Ready
+from learners.peers.phases.momentum import Momentum
 from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce
 from learners.peers.reduction import Compute, Reduction
 from learners.peers.scheduled import ScheduledAllReduce
@@ -39,12 +41,13 @@ from learners.peers.transport import (
     Exchanges,
     Result,
     Transport,
+    complete,
     exchange_into,
     fault_kind,
 )
-from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
+from learners.runtime.environment import fingerprint
 from learners.runtime.gpu_use import GpuSampler
 from workflow.arrays.digests import digest_of
 from workflow.averaging import schemes, step_table
@@ -59,16 +62,24 @@ from workflow.averaging.blocks import (
     RankDescription,
     StepReport,
     checked_norm,
+    momentum_key,
 )
+from workflow.averaging.exchange import GATHERED_VALUES, Aggregation, Method, method_of
 from workflow.averaging.plans import AllReducePlan, Replica
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
-from workflow.protocols import Attack, Compression, Rule
+from workflow.protocols import Attack
 from workflow.streams.sst.tuning import keep_freed_memory, release_freed_memory
 from workflow.types import Array, Batch, Gradient
 from workflow.utils.device_errors import is_device_error
 from workflow.votes.ballots import BallotReport, Basis
 
 NO_STATE = CarriedKeys()
+LINGER_S = 0.3  # after a dispute, for the peers to find it too, as the driver needs their digests
+DIRECT_VARIANTS: Mapping[Method, type[DirectAllReduce]] = {
+    Method.GATHERED_MEAN: GatheredMean,
+    Method.PLUGIN: PluginAllReduce,
+    Method.SHARDED_PLUGIN: ShardedPluginAllReduce,
+}
 
 Arrays = Mapping[str, Array]
 # A report, or None while an inline rank waits for its peers. Carried state follows it as payloads.
@@ -88,41 +99,6 @@ def make_transport(group: schemes.GroupSpec, capacity: int) -> Transport:
     from learners.peers.distributed import GlooTransport, NcclCollectives
 
     return NcclCollectives(group) if group.scheme == schemes.NCCL else GlooTransport(group)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Aggregation:
-    """How a run aggregates its gradients.
-
-    Attributes:
-        rule: Aggregation rule.
-        gradients: The most gradients in a step, over all learners.
-        voting: Whether several learners compute each gradient.
-        exact: Whether their gradients must be bitwise equal.
-        compression: Sparsifies the gradients.
-        gram_chunks: See `DirectAllReduce`.
-        momentum: `reducer.momentum`.
-        plugin: Whether the reducers call a `reducer.use` class.
-        sharded_plugin: Whether each of them calls it with one chunk of the gradients.
-        optimizer: The optimizer plug-in, for its shards.
-        threads: Number of torch threads, for the same.
-        checksums: Whether messages need them, because the ranks do not compare digests.
-        plain: Whether the learners themselves aggregate, without votes or attacks.
-    """
-
-    rule: Rule
-    gradients: int
-    voting: bool = False
-    exact: bool = False
-    compression: Compression | None = None
-    gram_chunks: int = 1
-    momentum: float = 0.0
-    plugin: bool = False
-    sharded_plugin: bool = False
-    optimizer: Optimizer | None = None
-    threads: int = 1
-    checksums: bool = False
-    plain: bool = False
 
 
 def start_worker(
@@ -176,6 +152,7 @@ class Worker:
         self._equivocation = equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
         self._gpu = GpuSampler(self._learner.device if self._learner else torch.device("cpu"))
+        self._momentum = Momentum(aggregation.momentum)
 
         # Of the current group:
         self._transport: Transport | None = None
@@ -188,6 +165,7 @@ class Worker:
         self._running: Exchanges[Any] | None = None
         self._carried: dict[str, Any] = {}
         self._before: tuple[int, Arrays] | None = None  # an atomic block's number, and prior state
+        self._residuals_before: dict[str, Tensor] = {}  # the momentum before the same block
         self._error: Exception | None = None
         self._finished: int | None = None  # the last block, if a queued one may follow it
         self._updating = False
@@ -245,6 +223,13 @@ class Worker:
         with self._trying(example) as batch:
             return self._learner.repeat(batch)
 
+    def try_optimizer(self) -> str:
+        """Return a digest of how this machine rounds updates, or "" if that is unknown."""
+        if isinstance(self.wrapped, TorchLearner):
+            with suppress(Exception):  # any error of the optimizer recurs in a block
+                return self.wrapped.try_optimizer()
+        return ""
+
     def describe(
         self, address: str, interfaces: Sequence[str], example: Any, known: GradientShape | None
     ) -> RankDescription:
@@ -261,7 +246,8 @@ class Worker:
         shape = self._learner.shape(example, known)
         offered = capabilities(self._learner.device, address, interfaces)
         tampers = bool(self._equivocation or self._shard_attack)
-        return RankDescription(replace(offered, tampers=tampers), shape)
+        environment = fingerprint(str(self._learner.device), self._aggregation.threads)
+        return RankDescription(replace(offered, tampers=tampers), shape, environment)
 
     def listen(self, group: schemes.GroupSpec, shape: GradientShape) -> Any:
         """Leave the previous group, and return the endpoint for a new one or a `Fault`."""
@@ -273,12 +259,12 @@ class Worker:
         buffers = max(count, group.size) + 2
         if self._equivocation:
             buffers += count
-        messages = 64 * (count + 1) * (count + group.size) + 8 * MAX_VALUES
-        messages += 8 * self._aggregation.gram_chunks * count * (count + 1)
+        messages = 64 * (count + 1) * (count + group.size) + 8 * GATHERED_VALUES
+        messages += 64 * self._aggregation.gram_chunks * (count * (count + 1) + 2 * group.size)
         capacity = buffers * (shape.size + ALIGN) + messages
 
         def listen() -> Any:
-            if self._is_sole(group):
+            if self._method(group, scheduled=False) is Method.SOLE:
                 self._transport = InProcessTransport(group)
             else:
                 self._transport = make_transport(group, capacity)
@@ -286,9 +272,15 @@ class Worker:
 
         return self._attempt(listen)
 
-    def _is_sole(self, group: schemes.GroupSpec) -> bool:
-        settings = self._aggregation
-        return group.size == 1 and settings.plain and type(settings.rule) is Mean
+    def _method(self, group: schemes.GroupSpec, *, scheduled: bool) -> Method:
+        return method_of(
+            self._aggregation,
+            group.scheme,
+            collective=group.collective,
+            scheduled=scheduled,
+            ranks=group.size,
+            size=self._shape.size,
+        )
 
     def connect(
         self, endpoints: Sequence[Any], plan: AllReducePlan | None, replicas: Sequence[Replica] = ()
@@ -310,37 +302,34 @@ class Worker:
         transport.connect(endpoints)
         self._checker = StepChecker(None if self._learner is None else self._learner.checksum)
         self._checker.buffers = self._shape.buffers
-        # The digests of scheduled replicas would not show which link damaged a partial sum.
         settings = self._aggregation
-        self._channel = _checked(transport) if settings.checksums or replicas else transport
-        if self._learner is not None and self._is_sole(transport.group) and plan is None:
+        # The digests of scheduled replicas would not show which link damaged a partial sum.
+        self._channel = _checked(transport) if settings.needs_checksums or replicas else transport
+        method = self._method(transport.group, scheduled=plan is not None)
+        if method is Method.SOLE and self._learner is not None:
             self._reduction = SoleGradient(self._shape, self._learner.device)
-        elif transport.group.collective:
+        elif method is Method.COLLECTIVE_MEAN:
             self._reduction = CollectiveMean(transport, self._shape)
-        elif plan is None:
-            self._reduction = self._direct_all_reduce(self._channel)
-        else:
+        elif plan is not None:
             self._reduction = ScheduledAllReduce(
                 self._channel,
                 plan,
                 size=self._shape.size,
-                compression=self._aggregation.compression,
+                compression=settings.compression,
                 replicas=replicas,
             )
+        else:
+            kind = DIRECT_VARIANTS.get(method, DirectAllReduce)
+            self._reduction = self._direct_all_reduce(kind, self._channel)
+        if method is Method.DIRECT and transport.group.scheme == schemes.NCCL:
+            complete(AllGather(transport)(np.zeros(1)))  # each pair connects at its first transfer
         if self._shard_attack is not None:
             self._reduction.corrupt = partial(_corrupt, self._shard_attack)
 
-    def _direct_all_reduce(self, transport: Transport) -> DirectAllReduce:
+    def _direct_all_reduce(
+        self, kind: type[DirectAllReduce], transport: Transport
+    ) -> DirectAllReduce:
         settings = self._aggregation
-        is_local = isinstance(transport, SharedMemoryTransport)
-        is_small = self._shape.size * settings.gradients <= MAX_VALUES
-        kind = DirectAllReduce
-        if settings.sharded_plugin:
-            kind = ShardedPluginAllReduce
-        elif settings.plugin:
-            kind = PluginAllReduce
-        elif settings.plain and type(settings.rule) is Mean and is_local and is_small:
-            kind = GatheredMean
         reduction = kind(
             transport,
             settings.rule,
@@ -349,7 +338,7 @@ class Worker:
             parameters=self._shape.parameters,
             buffers=self._shape.buffers,
             gram_chunks=settings.gram_chunks,
-            momentum=settings.momentum,
+            momentum=self._momentum if settings.momentum else None,
         )
         if isinstance(reduction, PluginAllReduce):
             reduction.plugin = self.wrapped
@@ -368,14 +357,15 @@ class Worker:
             saved_number, state = before
             if saved_number == number:
                 self.wrapped.load_state(state)
+                self._momentum.residuals = self._residuals_before
 
     def _load_kernels(self, size: int) -> None:
-        """Compile the rule now, while no peer waits for this rank."""
+        """Compile the mean of large gradients now, while no peer waits for this rank."""
         rule = self._aggregation.rule
         count = self._aggregation.gradients
-        if not isinstance(rule, Mean) or size * count >= MANY:
+        if isinstance(rule, Mean) and size * count >= MANY:
             import learners.reducers.kernels  # noqa: F401
-
+        elif not isinstance(rule, Mean):  # a user's rule may compile too
             rule(np.zeros((count, 1), np.float32))
 
     def _disconnect(self) -> None:
@@ -423,6 +413,7 @@ class Worker:
         """
         if self._running is None:
             self._carried = dict(zip(keys.inputs, values, strict=True))
+            self._momentum.load(self._carried)
             self._running = self._train(block, batches)
             self._busy_s = 0.0
         report: BlockReport | None = self._advance()
@@ -490,6 +481,8 @@ class Worker:
                 cause = self._cause_of_divergence(transport, block, items[0])
             self._carried = carried
         except Exception as e:
+            if isinstance(e, Disagreement) and block.traced and self._remote:
+                time.sleep(LINGER_S)
             self._disconnect()  # so that no peer keeps waiting
             fault = self._fault(e)
         stopped = time.perf_counter()
@@ -497,7 +490,8 @@ class Worker:
         readable = fault is None or not fault.spoils_state()
         hashed = self._learner is not None and block.hashed and readable
         weights = self.wrapped.digest() if hashed else ""
-        is_large = transport.group.collective and transport.group.size > step_table.MANY_RANKS
+        is_mean = self._aggregation.is_mean and transport.group.collective
+        is_large = is_mean and transport.group.size > step_table.MANY_RANKS
         result = BlockReport(
             steps=step_table.tabulate(reports) if is_large else reports,
             fault=fault,
@@ -539,6 +533,7 @@ class Worker:
         self._before = None
         if block.atomic and self._learner is not None:
             self._before = (block.number, self.wrapped.state())
+            self._residuals_before = copy.deepcopy(self._momentum.residuals)
 
     def _load(self, items: Sequence[Any]) -> Iterator[Any]:
         """Return a block's voted gradients, or its micro-batches as they are assembled."""
@@ -553,7 +548,6 @@ class Worker:
         self._checker.first_step = min(block.steps, default=0)
         reduction.checker = self._checker
         reduction.carried = None if self._aggregation.compression is None else self._carried
-        reduction.residuals = self._carried
         reduction.prepare(block)
 
     def _step(
@@ -676,6 +670,10 @@ class Worker:
         plain = isinstance(learner, TorchLearner) and type(learner).state is TorchLearner.state
         return learner.view_state(*shares) if plain and self._remote else learner.state(*shares)
 
+    def momentum(self) -> Arrays:
+        """Return the learner's momentum for a checkpoint; see `CarriedState`."""
+        return self._momentum.state(momentum_key(self.name))
+
     def digest(self) -> str:
         """Hash the weights. The driver may ask for this when it copies a learner's state."""
         self._make_room()
@@ -729,11 +727,11 @@ def _winners(
         why = f"gradient does not match the voted digest: {', '.join(forged)}"
         raise Disagreement(Fault(FaultKind.FORGED, why, names=tuple(forged)))
 
-    def copy(gradient: Contribution, out: Tensor, *_: object) -> None:
+    def fill(gradient: Contribution, out: Tensor, *_: object) -> None:
         if problem := copy_gradient(values[gradient.name], out):
             report.problems[gradient.name] = problem
 
-    return copy
+    return fill
 
 
 def _exchange_fault(error: Exception) -> Fault:

@@ -2,23 +2,33 @@
 
 Such a rule decides from the Gram matrix alone, which is a sum over the coordinates. What it has
 decided is a *fitted* rule, which works coordinate by coordinate. Aggregators can therefore divide
-both phases among themselves; see `learners.peers.robust.gram_sum`.
+both phases among themselves; see `learners.peers.phases.gram_sum`.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections import defaultdict
 from dataclasses import dataclass, field
-from functools import cached_property
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from learners.reducers.pairwise import check_finite, precise_gram, recentred
-from learners.reducers.rules import BLOCK, check_gradient_count, weighted_sum
+from learners.reducers.rules import (
+    Median,
+    TensorRule,
+    TrimmedMean,
+    apply_rule,
+    check_gradient_count,
+    takes_blocks,
+)
 from workflow.averaging.traits import RuleTraits
 from workflow.protocols import Rule, Weighing
 from workflow.types import Array
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 class GramRule(ABC):
@@ -72,65 +82,79 @@ def after_combining(matrix: Array, rule: Rule, gram: Array) -> Rule:
         rule = fit_rule(rule, (combined + combined.T) / 2)
     if isinstance(rule, WeightedSum):
         return WeightedSum(rule.shares @ matrix)
+    if type(rule) in (Median, TrimmedMean):
+        trim = rule.trim if isinstance(rule, TrimmedMean) else (len(matrix) - 1) // 2
+        check_gradient_count(matrix, more_than=2 * trim, rule=rule)
+        return _trimmed_combinations(matrix, trim)
     return Combined(matrix, rule)
 
 
-def works_by_column(rule: Rule) -> bool:
-    """Return whether a rule, which may be a fitted one, can take the coordinates in any blocks."""
-    if isinstance(rule, Combined):
-        return works_by_column(rule.rule)
-    return isinstance(rule, WeightedSum) or bool(getattr(rule, "by_column", False))
+def _trimmed_combinations(matrix: Array, trim: int) -> Rule:
+    """Return the trimmed mean of `matrix @ gradients`, without computing equal rows many times.
+
+    After mixing, most rows are equal. The copies of a row beyond the first `trim` change none of
+    the values that are dropped, so they only add to the sum.
+    """
+    equal = defaultdict(list)
+    for row in matrix:
+        equal[row.tobytes()].append(row)
+    commonest = max(equal.values(), key=len)
+    if len(commonest) >= len(matrix) - trim:  # all others are dropped, in every coordinate
+        return WeightedSum(commonest[0])
+    kept = len(matrix) - 2 * trim
+    compared = [row for rows in equal.values() for row in rows[:trim]]
+    added = np.sum([len(rows[trim:]) / kept * rows[0] for rows in equal.values()], axis=0)
+    if len(compared) == 2 * trim:
+        return WeightedSum(added)
+    share = (len(compared) - 2 * trim) / kept
+    return Combined(np.array([added, *compared]), _FirstPlusTrimmed(trim=trim, share=share))
+
+
+@dataclass(frozen=True, kw_only=True)
+class _FirstPlusTrimmed(TensorRule):
+    """The first row, plus a share of the trimmed mean of the others."""
+
+    trim: int
+    share: float
+
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        return rows[0].add(TrimmedMean(trim=self.trim).of_tensor(rows[1:]), alpha=self.share)
 
 
 @dataclass(frozen=True, eq=False)
-class WeightedSum:
+class _Linear(TensorRule):
+    """Multiplies the gradients by factors, which it copies to their device once."""
+
+    _copies: dict[object, Tensor] = field(default_factory=dict, init=False, repr=False)
+
+    def _product(self, factors: Array, rows: Tensor) -> Tensor:
+        from learners.reducers import tensors
+
+        if rows.device not in self._copies:
+            self._copies[rows.device] = tensors.from_array(factors).to(rows.device, copy=True)
+        return self._copies[rows.device] @ rows
+
+
+@dataclass(frozen=True, eq=False)
+class WeightedSum(_Linear):
     """Adds the gradients with these weights (k,)."""
 
     shares: Array = field(repr=False)
 
-    def __call__(self, gradients: Array) -> Array:
-        return weighted_sum(gradients, self.shares)
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        return self._product(np.broadcast_to(self.shares, len(rows)), rows)
 
 
 @dataclass(frozen=True, eq=False)
-class Combined:
+class Combined(_Linear):
     """Applies a rule to `matrix @ gradients`."""
 
     matrix: Array = field(repr=False)
     rule: Rule
 
-    @cached_property
-    def _first_equal(self) -> Array:
-        """For each row, the first one that equals it. Most do if few gradients are left out."""
-        rows = [row.tobytes() for row in self.matrix]
-        return np.array([rows.index(row) for row in rows], np.int64)
+    @property
+    def takes_blocks(self) -> bool:
+        return takes_blocks(self.rule)
 
-    def __call__(self, gradients: Array) -> Array:
-        from learners.reducers import kernels  # imported lazily: numba is slow to load
-
-        given = np.ascontiguousarray(gradients, np.float32)
-        matrix = np.ascontiguousarray(self.matrix, np.float32)
-
-        def put(begin: int, end: int, block: Array) -> None:
-            kernels.put_combinations(given, begin, end, matrix, self._first_equal, block)
-
-        return aggregate_transformed((len(matrix), given.shape[1]), put, self.rule)
-
-
-def aggregate_transformed(
-    shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule
-) -> Array:
-    """Apply a rule to gradients (k, d) whose columns `put(begin, end, block)` writes.
-
-    A coordinate-wise rule runs block by block, so the full array is never materialised.
-    """
-    rows, size = shape
-    width = min(BLOCK, size) if works_by_column(rule) else size
-    block = np.empty((rows, width), dtype=np.float32)
-    updates = []
-    for begin in range(0, size, width):
-        if size - begin < width:
-            block = np.empty((rows, size - begin), dtype=np.float32)
-        put(begin, begin + block.shape[1], block)
-        updates.append(rule(block))
-    return np.concatenate(updates)
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        return apply_rule(self.rule, self._product(self.matrix, rows))

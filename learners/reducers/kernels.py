@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
-"""Compiled, cache-blocked loops over gradients.
+"""Compiled, cache-blocked loops for the mean of gradients on a CPU.
 
 Sums over a block of values are accumulated in float64.
 """
@@ -12,8 +12,6 @@ from numba.core.cgutils import voidptr_t
 from numba.extending import intrinsic
 
 BLOCK = 1024  # gradient values per block
-GRADIENTS = types.Array(types.float32, 2, "C", readonly=True)
-MATRIX = types.float32[:, ::1]
 ADDRESSES = types.uintp[::1]
 WEIGHTS = types.float64[::1]
 REORDER = {"reassoc", "contract", "nsz"}  # fastmath flags needed for vectorisation
@@ -132,69 +130,3 @@ def put_mean_with_products(addresses, mean, gram):
         end = min(begin + BLOCK, len(mean))
         _put_sum_of(addresses, ones, np.float64(len(ones)), begin, end, mean)
         _add_products(addresses, begin, end, gram)
-
-
-@njit([types.void(GRADIENTS, types.float64[:, ::1])], cache=True)
-def add_products(rows, gram):
-    """Add all dot products of the rows (k, d) to the lower triangle of `gram` (k, k)."""
-    addresses = np.array([rows[i].ctypes.data for i in range(len(rows))], np.uintp)
-    for begin in range(0, rows.shape[1], BLOCK):
-        _add_products(addresses, begin, min(begin + BLOCK, rows.shape[1]), gram)
-
-
-@njit
-def _copy_padded(values, out):
-    for i in range(len(values)):
-        out[i] = values[i]
-    out[len(values) :] = 0
-
-
-@njit([types.void(ADDRESSES, types.int64, types.float64[:, ::1])], cache=True)
-def add_precise_products(addresses, size, gram):
-    """Like `add_products`, with float64 products of the `size` values at each address."""
-    wide = np.zeros((len(addresses) + 3, BLOCK // 4))  # spare rows complete each group of four
-    for begin in range(0, size, wide.shape[1]):
-        end = min(begin + wide.shape[1], size)
-        for i in range(len(addresses)):
-            _copy_padded(_block(addresses[i], begin, end), wide[i])
-            for j in range(0, i + 1, 4):
-                products = _four_products(wide[i], wide[j], wide[j + 1], wide[j + 2], wide[j + 3])
-                for n in range(min(4, i + 1 - j)):
-                    gram[i, j + n] += products[n]
-
-
-@njit
-def _put_combination(gradients, begin, end, weights, total):
-    total[:] = 0
-    rows = np.flatnonzero(weights)
-    last = len(rows) - len(rows) % 4
-    for n in range(0, last, 4):
-        a, b, c, d = rows[n : n + 4]
-        _add_shares(
-            total,
-            (weights[a], weights[b], weights[c], weights[d]),
-            gradients[a, begin:end],
-            gradients[b, begin:end],
-            gradients[c, begin:end],
-            gradients[d, begin:end],
-        )
-    for row in rows[last:]:
-        _add_share(total, weights[row], gradients[row, begin:end])
-
-
-@njit(
-    [types.void(GRADIENTS, types.int64, types.int64, MATRIX, types.int64[::1], MATRIX)], cache=True
-)
-def put_combinations(gradients, first_column, last_column, matrix, first_equal, out):
-    """Write some columns of `matrix @ gradients` to `out`, adding in order and in float32.
-
-    `first_equal` names, for each row of the matrix, the first one that has the same values.
-    """
-    for begin in range(first_column, last_column, BLOCK):
-        end = min(begin + BLOCK, last_column)
-        columns = slice(begin - first_column, end - first_column)
-        for row in range(len(matrix)):
-            if first_equal[row] < row:
-                _copy_padded(out[first_equal[row]][columns], out[row][columns])
-            else:
-                _put_combination(gradients, begin, end, matrix[row], out[row][columns])

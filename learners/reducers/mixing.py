@@ -26,6 +26,8 @@ from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
 from workflow.types import Array
 
+LEFT_OUT = -1.0  # in place of a distance
+
 
 @dataclass(frozen=True, kw_only=True)
 class NearestNeighbourMixing(Tolerant, GramRule):
@@ -45,10 +47,11 @@ class NearestNeighbourMixing(Tolerant, GramRule):
     def for_gram(self, gram: Array) -> Rule:
         check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
         count = len(gram) - self.max_byzantine
-        nearest = np.argsort(distances_from_gram(gram), axis=1, kind="stable")[:, :count]
-        matrix = np.zeros(gram.shape)
-        np.put_along_axis(matrix, nearest, 1 / count, axis=1)
-        return after_combining(matrix, self.rule, gram)
+        distances = distances_from_gram(gram)
+        for _ in range(self.max_byzantine):  # of equally far ones, the last is left out
+            farthest = len(gram) - 1 - distances[:, ::-1].argmax(axis=1)
+            distances[np.arange(len(gram)), farthest] = LEFT_OUT
+        return after_combining((distances != LEFT_OUT) / count, self.rule, gram)
 
     def kappa(self, gradients: int, max_byzantine: int) -> float:
         if max_byzantine > self.max_byzantine:

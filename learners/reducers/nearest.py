@@ -9,17 +9,16 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from itertools import combinations
-from typing import ClassVar
 
 import numpy as np
 
 from learners.reducers.gram_rules import Combined, GramRule, WeighingRule
 from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import (
+    AroundMedian,
     Tolerant,
     byzantine_ratio,
     check_gradient_count,
-    mean_around_median,
 )
 from workflow.errors import DataError
 from workflow.protocols import Rule
@@ -97,18 +96,7 @@ class Bulyan(Tolerant, GramRule):
             chosen.append(int(left[best]))
             left = np.delete(left, best)
         selection = np.eye(len(gram))[np.sort(chosen)]
-        return Combined(selection, _AroundMedian(without=2 * self.max_byzantine))
-
-
-@dataclass(frozen=True, kw_only=True)
-class _AroundMedian:
-    """Unlike `MeanAroundMedian`, it may drop most of the values."""
-
-    by_column: ClassVar[bool] = True
-    without: int
-
-    def __call__(self, gradients: Array) -> Array:
-        return mean_around_median(gradients, without=self.without)
+        return Combined(selection, AroundMedian(without=2 * self.max_byzantine))
 
 
 @dataclass(frozen=True, kw_only=True)

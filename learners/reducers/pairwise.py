@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 
-from learners.reducers.rules import row_addresses
 from workflow.errors import DataError
 from workflow.types import Array
 
 
-def precise_gram(gradients: Array | Sequence[Array]) -> Array:
-    """Return the Gram matrix (k, k) of contiguous float32 gradients, computed in float64.
+def precise_gram(gradients: Array) -> Array:
+    """Return the Gram matrix (k, k) of float32 gradients, computed in float64.
 
     It cannot overflow, and gives distances about as precisely as float32 holds the gradients. A
     huge or non-finite gradient affects only its own row and column.
     """
-    from learners.reducers import kernels  # imported lazily: simpler rules do not need numba
+    from learners.reducers import tensors  # imported lazily: PyTorch is slow to load
 
-    lower = np.zeros((len(gradients), len(gradients)))
-    kernels.add_precise_products(row_addresses(gradients), len(gradients[0]), lower)
-    return lower + np.tril(lower, -1).T
+    return mirrored(tensors.inner_products(tensors.from_array(gradients)).numpy())
+
+
+def mirrored(lower: Array) -> Array:
+    """Return the symmetric matrix with this lower triangle."""
+    return np.where(np.tri(len(lower), dtype=bool), lower, lower.T)
 
 
 def distances_from_gram(gram: Array) -> Array:

@@ -1,22 +1,27 @@
 """Coordinate-wise rules that aggregate gradients (k, d) into one update (d,).
 
-The rules are pure and deterministic, with float32 input and output. They process cache-sized blocks
-of columns, in compiled loops except for small means. NaNs propagate to the update; the reducer is
-responsible for rejecting such gradients. `kappa` is defined in learners/reducers/bounds.py.
+The rules are pure and deterministic, with float32 input and output. The robust ones work on
+tensors, and a call with an array only converts it. NaNs in an array propagate to the update; the
+reducer is responsible for rejecting such gradients. `kappa` is defined in
+learners/reducers/bounds.py. PyTorch and Numba are imported on first use, as they are slow to load.
 """
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar, TypeGuard
 
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
+from workflow.protocols import Rule
 from workflow.types import Array
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 BLOCK = 16384  # columns
 ROOM = 2**15  # gradient values summed per block
@@ -41,23 +46,68 @@ class Mean:
         return math.inf if max_byzantine else 0.0
 
 
+class TensorRule(ABC):
+    """A rule that is written in PyTorch, and so runs on the learners' device."""
+
+    def __call__(self, gradients: Array) -> Array:
+        from learners.reducers import tensors
+
+        check_gradient_count(gradients, more_than=0, rule=self)
+        return tensors.by_blocks(self.of_tensor, gradients, whole=not self.takes_blocks)
+
+    @property
+    def takes_blocks(self) -> bool:
+        """Whether `of_tensor` may be called with any range of the columns."""
+        return True
+
+    @abstractmethod
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        """Return the update (d,) for gradients (k, d), which stay unchanged."""
+
+
+def is_tensor_rule(rule: object) -> TypeGuard[TensorRule]:
+    """Return whether a rule is a `TensorRule` without a `__call__` of its own."""
+    return type(rule).__call__ is TensorRule.__call__
+
+
+def takes_blocks(rule: object) -> bool:
+    """Return whether a rule, which may be a fitted one, can take the coordinates in any blocks."""
+    return rule.takes_blocks if is_tensor_rule(rule) else bool(getattr(rule, "by_column", False))
+
+
+def apply_rule(rule: Rule, rows: Tensor) -> Tensor:
+    """Return a rule's update on the device of the gradients. Other rules get a copy on the host.
+
+    Raises:
+        ValueError: The rule needs more gradients, or has returned another shape.
+    """
+    from learners.reducers import tensors
+
+    if is_tensor_rule(rule):
+        return rule.of_tensor(rows)
+    update = rule(rows.to("cpu", copy=True).contiguous().numpy())
+    if np.shape(update) != rows.shape[1:]:
+        raise ValueError(f"{rule} returned shape {np.shape(update)}")
+    return tensors.from_array(update).to(rows.device)
+
+
 @dataclass(frozen=True)
-class Median:
+class Median(TensorRule):
     """The coordinate-wise median; for an even count, the mean of the middle two values."""
 
     by_column: ClassVar[bool] = True
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=0, rule=self)
-        k = len(gradients)
-        return _mean_of_sorted(gradients, first=(k - 1) // 2, last=k // 2)
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        from learners.reducers import sorting
+
+        return sorting.median(rows)
 
     def kappa(self, gradients: int, max_byzantine: int) -> float:
         return 4 * (1 + byzantine_ratio(gradients, max_byzantine)) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrimmedMean:
+class TrimmedMean(TensorRule):
     """The coordinate-wise mean without the `trim` lowest and `trim` highest values.
 
     See Yin et al. 2018, arXiv 1803.01498. Raises DataError unless k > 2 x trim.
@@ -73,9 +123,11 @@ class TrimmedMean:
         if self.trim < 0:
             raise ConfigError(f"TrimmedMean.trim must be 0 or more, got {self.trim}.")
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.trim, rule=self)
-        return _mean_of_sorted(gradients, first=self.trim, last=len(gradients) - 1 - self.trim)
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        from learners.reducers import sorting
+
+        check_gradient_count(rows, more_than=2 * self.trim, rule=self)
+        return sorting.trimmed_mean(rows, self.trim)
 
     def kappa(self, gradients: int, max_byzantine: int) -> float:
         if max_byzantine > self.trim:
@@ -92,7 +144,7 @@ class Tolerant:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MeanAroundMedian(Tolerant):
+class MeanAroundMedian(Tolerant, TensorRule):
     """The coordinate-wise mean without the `max_byzantine` values farthest from the median.
 
     See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x `max_byzantine`.
@@ -104,15 +156,28 @@ class MeanAroundMedian(Tolerant):
     by_column: ClassVar[bool] = True
     max_byzantine: int
 
-    def __call__(self, gradients: Array) -> Array:
-        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
-        return mean_around_median(gradients, without=self.max_byzantine)
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        check_gradient_count(rows, more_than=2 * self.max_byzantine, rule=self)
+        return AroundMedian(without=self.max_byzantine).of_tensor(rows)
 
     def kappa(self, gradients: int, max_byzantine: int) -> float:
         if max_byzantine > self.max_byzantine:
             return math.inf
         median = 4 * (1 + byzantine_ratio(gradients, self.max_byzantine)) ** 2
         return 4 * self.max_byzantine / (gradients - self.max_byzantine) * (1 + median)
+
+
+@dataclass(frozen=True, kw_only=True)
+class AroundMedian(TensorRule):
+    """Unlike `MeanAroundMedian`, it may drop most of the values."""
+
+    by_column: ClassVar[bool] = True
+    without: int
+
+    def of_tensor(self, rows: Tensor) -> Tensor:
+        from learners.reducers import sorting
+
+        return sorting.mean_around_median(rows, self.without)
 
 
 def protect_statistics(
@@ -130,12 +195,23 @@ def protect_statistics(
         update: Its result.
         buffers: How many of the last values are changes of buffers; None if the model has none.
     """
-    if buffers is None or getattr(rule, "by_column", False):
-        return
-    exposed = np.abs(update) > NEGLIGIBLE * Median()(np.abs(gradients))
+    from learners.reducers import tensors
+
+    if buffers is not None and not getattr(rule, "by_column", False):
+        update[:] = protected(tensors.from_array(gradients), tensors.from_array(update), buffers)
+
+
+def protected(rows: Tensor, update: Tensor, buffers: int) -> Tensor:
+    """Return the update as `protect_statistics` changes it."""
+    from learners.reducers import sorting, tensors
+
+    exposed = update.abs() > NEGLIGIBLE * sorting.median(rows.abs())
     exposed[len(update) - buffers :] = True
-    if exposed.any():
-        update[exposed] = Median()(gradients[:, exposed])
+    if not tensors.is_on_host(rows):  # selecting columns would wait for the GPU
+        return sorting.median(rows).where(exposed, update)
+    if not exposed.any():
+        return update
+    return update.masked_scatter(exposed, sorting.median(rows[:, exposed]))
 
 
 def byzantine_ratio(gradients: int, max_byzantine: int) -> float:
@@ -147,61 +223,9 @@ def byzantine_ratio(gradients: int, max_byzantine: int) -> float:
     )
 
 
-@cache
-def comparators(k: int) -> list[tuple[int, int]]:
-    """Batcher's odd-even merge sort as pairs (i, j), i < j: each puts the smaller value at i.
-
-    Knuth, The Art of Computer Programming 3, algorithm 5.2.2M; sorts any k rows.
-    """
-    pairs = []
-    top = 1 << max(0, math.ceil(math.log2(max(k, 1))) - 1)
-    p = top
-    while p > 0:
-        q, r, d = top, 0, p
-        while d > 0:
-            pairs += [(i, i + d) for i in range(k - d) if i & p == r]
-            d, q, r = q - p, q // 2, p
-        p //= 2
-    return pairs
-
-
-@cache
-def selection(k: int, first: int, last: int) -> Array:
-    """Return the comparators (n, 2) that move ranks first..last to those rows, in any order."""
-    wanted = set(range(first, last + 1))
-    needed, used = set(wanted), set[int]()
-    steps = []
-    for i, j in reversed(comparators(k)):
-        only_order = i in wanted and j in wanted and not {i, j} & used
-        if (i in needed or j in needed) and not only_order:
-            steps.append((i, j))
-            needed |= {i, j}
-            used |= {i, j}
-    return np.array(steps[::-1], np.int64).reshape(-1, 2)
-
-
-def _mean_of_sorted(gradients: Array, *, first: int, last: int) -> Array:
-    """Mean of the sorted rows first..last of each column, added in float64."""
-    from learners.reducers import sorting  # imported lazily: the mean does not need numba
-
-    given, update = _prepare_buffers(gradients)
-    sorting.put_mean_of_sorted(given, selection(len(given), first, last), first, last, update)
-    return update
-
-
 def mean_around_median(gradients: Array, *, without: int) -> Array:
     """Average each column, omitting the `without` values farthest from its median."""
-    from learners.reducers import sorting
-
-    given, update = _prepare_buffers(gradients)
-    steps = np.array(comparators(len(given)), np.int64).reshape(-1, 2)
-    sorting.put_mean_around_median(given, steps, without, update)
-    return update
-
-
-def _prepare_buffers(gradients: Array) -> tuple[Array, Array]:
-    """Return the gradients as contiguous float32, and an output buffer."""
-    return np.ascontiguousarray(gradients, np.float32), np.empty(gradients.shape[1], np.float32)
+    return AroundMedian(without=without)(gradients)
 
 
 def row_addresses(rows: Array | Sequence[Array]) -> Array:
@@ -235,9 +259,10 @@ def mean_of_rows(rows: Array | Sequence[Array]) -> Array:
 
 def weighted_sum(gradients: Array, weights: Array, *, over: float = 1.0) -> Array:
     """Sum gradients (k, d) with weights (k,) in float64 and divide by `over`, giving (d,)."""
-    from learners.reducers import kernels  # imported lazily: numba is slow to load
+    from learners.reducers import kernels
 
-    given, update = _prepare_buffers(gradients)
+    given = np.ascontiguousarray(gradients, np.float32)
+    update = np.empty(given.shape[1], np.float32)
     weights = np.broadcast_to(np.asarray(weights, np.float64), len(given)).copy()
     used = weights != 0
     kernels.put_sum(row_addresses(given)[used], weights[used], over, update)
@@ -252,10 +277,10 @@ def check_byzantine_count(max_byzantine: int, rule: object) -> None:
         )
 
 
-def check_gradient_count(gradients: Array, *, more_than: int, rule: object) -> None:
+def check_gradient_count(gradients: Array | Tensor, *, more_than: int, rule: object) -> None:
     """Raise DataError unless `gradients` is 2D and has more than `more_than` rows."""
     if gradients.ndim != 2 or len(gradients) <= more_than:
         raise DataError(
             f"{rule} needs more than {more_than} gradients in an array of shape (gradients, "
-            f"values), got {gradients.shape}. Use more learners, or a rule that needs fewer."
+            f"values), got {tuple(gradients.shape)}. Use more learners, or a rule that needs fewer."
         )

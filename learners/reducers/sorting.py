@@ -1,115 +1,108 @@
-# mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
-"""Compiled, cache-blocked means of sorted columns."""
+"""Means of the sorted columns of a tensor (k, d), added in float64.
+
+On a CPU, a sorting network compares whole rows. Its result for a column depends on nothing else,
+not even on the processor, and is NaN if the column has one.
+"""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+from functools import cache
+
 import numpy as np
-from numba import njit, types
+import torch
+from torch import Tensor
 
-GRADIENTS = types.Array(types.float32, 2, "C", readonly=True)
-WIDTH = 256  # columns sorted at a time; about twenty gradients then fit in the cache
-U_WIDTH = np.uintp(WIDTH)
-STEPS = types.Array(types.int64, 2, "C", readonly=True)
+from learners.reducers import tensors
 
-
-@njit(error_model="numpy")
-def _sort(gradients, begin, steps, rows, place, marks):
-    """Sort up to WIDTH columns with a sorting network and return how many were sorted.
-
-    Args:
-        gradients: Gradients, (k, d).
-        begin: First column.
-        steps: Comparators (n, 2); each puts the smaller value in its first row.
-        rows: Flat (k + 2, WIDTH) output. Two rows are spare, because an in-place conditional store
-            is slow on some processors.
-        place: Offset of each row in `rows`; updated in place.
-        marks: (WIDTH,) output, NaN for columns that contain NaN and so have no order.
-    """
-    k, size = gradients.shape
-    wide = min(size - begin, WIDTH)
-    marks[:] = np.float32(0)
-    for i in range(k):
-        mine = gradients[i, begin : begin + wide]  # a slice, else this is not vectorized
-        row = rows[place[i] : place[i] + np.uintp(wide)]
-        for c in range(len(mine)):
-            row[c] = mine[c]
-            marks[c] += np.float32(0) if mine[c] == mine[c] else mine[c]
-    for step in range(len(steps)):
-        i, j = steps[step, 0], steps[step, 1]
-        a, b, low, high = place[i], place[j], place[k], place[k + 1]
-        for c in range(U_WIDTH):
-            x, y = rows[a + c], rows[b + c]
-            rows[low + c] = y if y < x else x
-            rows[high + c] = x if y < x else y
-        place[i], place[j], place[k], place[k + 1] = low, high, a, b
-    return wide
+FEW_EXTREMES = 2  # up to which a GPU removes them one by one, instead of sorting
 
 
-@njit(error_model="numpy")
-def _scratch_buffers(k):
-    """Allocate `rows`, `place` and `marks` for `_sort`, and per-column totals."""
-    place = np.arange(k + 2).astype(np.uintp) * U_WIDTH
-    return (
-        np.zeros((k + 2) * WIDTH, np.float32),
-        place,
-        np.zeros(WIDTH, np.float32),
-        np.zeros(WIDTH),
-    )
+def trimmed_mean(rows: Tensor, trim: int) -> Tensor:
+    """Average each column without its `trim` lowest and `trim` highest values."""
+    end = len(rows) - trim
+    if tensors.is_on_host(rows):
+        return _mean(_compared(rows, selection(len(rows), trim, end - 1))[trim:end])
+    kept = rows.sort(0).values[trim:end] if trim > FEW_EXTREMES else _without_extremes(rows, trim)
+    return kept.mean(0, dtype=torch.float64).float()
 
 
-@njit(error_model="numpy")
-def _put_mean(total, marks, number, wide, begin, update):
-    for c in range(np.uintp(wide)):
-        update[begin + c] = np.float32(total[c] / number) + marks[c]
+def median(rows: Tensor) -> Tensor:
+    """Return each column's middle value, or the mean of the middle two."""
+    return trimmed_mean(rows, (len(rows) - 1) // 2)
 
 
-@njit([types.void(GRADIENTS, STEPS, types.int64, types.int64, types.float32[::1])], cache=True)
-def put_mean_of_sorted(gradients, steps, first, last, update):
-    """Write the mean of sorted rows first..last of each column to `update` (d,).
-
-    Rows are summed in order in float64. See `_sort` for `steps`.
-    """
-    rows, place, marks, total = _scratch_buffers(len(gradients))
-    for begin in range(0, gradients.shape[1], WIDTH):
-        wide = _sort(gradients, begin, steps, rows, place, marks)
-        if first == last:  # the same bits, without a division
-            middle, result = rows[place[first] :], update[begin : begin + wide]
-            for c in range(len(result)):
-                result[c] = middle[c] + marks[c]
-            continue
-        total[:] = 0.0
-        for row in range(first, last + 1):
-            at = place[row]
-            for c in range(U_WIDTH):
-                total[c] += rows[at + c]
-        _put_mean(total, marks, last + 1 - first, wide, begin, update)
-
-
-@njit([types.void(GRADIENTS, STEPS, types.int64, types.float32[::1])], cache=True)
-def put_mean_around_median(gradients, steps, without, update):
-    """Write each column's mean, omitting the `without` values farthest from its median.
+def mean_around_median(rows: Tensor, without: int) -> Tensor:
+    """Average each column without the values that are farthest from its median.
 
     The kept values form a window in sorted order. It slides up while its lowest value is farther
     from the median than the next value above it.
     """
-    k = len(gradients)
-    keep = k - without
-    rows, place, marks, total = _scratch_buffers(k)
-    middle, start = np.zeros(WIDTH), np.zeros(WIDTH)  # start: lowest rank kept
-    for begin in range(0, gradients.shape[1], WIDTH):
-        wide = _sort(gradients, begin, steps, rows, place, marks)
-        low, high = place[(k - 1) // 2], place[k // 2]
-        for c in range(U_WIDTH):
-            middle[c] = (np.float64(rows[low + c]) + np.float64(rows[high + c])) / 2.0
-            total[c] = start[c] = 0.0
-        for i in range(without):
-            below, above = place[i], place[keep + i]
-            for c in range(U_WIDTH):
-                farther = rows[above + c] - middle[c] < middle[c] - rows[below + c]
-                start[c] += 1.0 if farther else 0.0
-        for row in range(k):
-            at = place[row]
-            for c in range(U_WIDTH):
-                stays = (start[c] <= row) & (row < start[c] + keep)
-                total[c] += np.float64(rows[at + c]) if stays else 0.0
-        _put_mean(total, marks, keep, wide, begin, update)
+    count = len(rows)
+    kept = count - without
+    on_host = tensors.is_on_host(rows)
+    ordered = torch.stack(_compared(rows, comparators(count))) if on_host else rows.sort(0).values
+    middle = (ordered[(count - 1) // 2].double() + ordered[count // 2]) / 2
+    start = (ordered[kept:] - middle < middle - ordered[:without]).sum(0, keepdim=True)
+    window = ordered.gather(0, start + torch.arange(kept, device=rows.device)[:, None])
+    return _mean(window.unbind()) if on_host else window.mean(0, dtype=torch.float64).float()
+
+
+def _mean(rows: Sequence[Tensor]) -> Tensor:
+    """Add the rows in order. The order of `Tensor.sum` depends on a column's position."""
+    if len(rows) == 1:
+        return rows[0]
+    total = rows[0].double()
+    for row in rows[1:]:
+        total += row.double()
+    return total.div_(len(rows)).float()
+
+
+def _compared(rows: Tensor, pairs: Sequence[tuple[int, int]]) -> list[Tensor]:
+    result = [*rows.numpy()]  # whose comparisons are a third faster
+    for i, j in pairs:
+        low, high = result[i], result[j]
+        result[i], result[j] = np.minimum(low, high), np.maximum(low, high)
+    return [*map(torch.from_numpy, result)]
+
+
+def _without_extremes(rows: Tensor, trim: int) -> Tensor:
+    """Subtracting the extremes from a sum instead would fail for a huge one."""
+    rows = rows.clone()
+    for find in (torch.argmin, torch.argmax) * trim:  # the first row takes the extreme's place
+        rows = rows.scatter_(0, find(rows, 0, keepdim=True), rows[:1].clone())[1:]
+    return rows
+
+
+@cache
+def comparators(k: int) -> list[tuple[int, int]]:
+    """Batcher's odd-even merge sort as pairs (i, j), i < j: each puts the smaller value at i.
+
+    Knuth, The Art of Computer Programming 3, algorithm 5.2.2M; sorts any k rows.
+    """
+    pairs = []
+    top = 1 << max(0, math.ceil(math.log2(max(k, 1))) - 1)
+    p = top
+    while p > 0:
+        q, r, d = top, 0, p
+        while d > 0:
+            pairs += [(i, i + d) for i in range(k - d) if i & p == r]
+            d, q, r = q - p, q // 2, p
+        p //= 2
+    return pairs
+
+
+@cache
+def selection(k: int, first: int, last: int) -> list[tuple[int, int]]:
+    """Return the comparators that move ranks first..last to those rows, in any order."""
+    wanted = set(range(first, last + 1))
+    needed, used = set(wanted), set[int]()
+    steps = []
+    for i, j in reversed(comparators(k)):
+        only_order = i in wanted and j in wanted and not {i, j} & used
+        if (i in needed or j in needed) and not only_order:
+            steps.append((i, j))
+            needed |= {i, j}
+            used |= {i, j}
+    return steps[::-1]

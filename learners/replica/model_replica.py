@@ -80,6 +80,7 @@ class ModelReplica:
         # The tail of a flat gradient flags unused parameters and holds the changes of buffers.
         self._has_tail = not (gradients_only or ModelAttributes(model).gradients_only)
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
+        os.environ.setdefault("ROCBLAS_DEFAULT_ATOMICS_MODE", "0")  # the same on AMD's GPUs
         self._placement = device or ("cuda" if wants_gpu(model) else None)
         self._check_inputs: list[self_check.Encoded] = []  # from the first batch
         self._reset()

@@ -106,6 +106,18 @@ def test_a_learner_killed_in_the_collective_mean_costs_no_step(run_small, refere
 
 
 @pytest.mark.slow
+def test_a_learner_killed_under_a_robust_rule_on_the_path_of_gpus_blames_nobody(run_small, moment):
+    rule = "reducer={rule: mixed_trimmed_mean, max_byzantine: 1, momentum: 0.8}"
+    settings = "learners.count=4", "cluster.scheme=gloo_collective", kill("learner-1", moment)
+    finished = run_small(*LONGER, rule, *settings, inline=False)
+    summary = check(finished, moment)
+    assert (summary["status"], summary["restarts"]) == ("ended", 1), finished.explain()
+    assert (summary["scheme"], summary["updates_skipped"]) == ("gloo_collective", 0)
+    assert (summary["weights_agree"], summary["suspects"]) == (True, {}), finished.explain()
+    assert summary["loss_last"] < summary["loss_first"]
+
+
+@pytest.mark.slow
 def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(run_small):
     finished = run_small(
         *LONGER,

@@ -213,7 +213,7 @@ def test_learners_lose_no_step_and_no_bit_when_a_link_is_cut(server, hosts):
     def begin(scheme):
         secret = os.urandom(32)
         offered = [host(make_learner, rank, secret) for rank, host in enumerate(hosts)]
-        assert choose_scheme(obstacles(offered, mean=True, direct=True)) == "multi_link"
+        assert choose_scheme(obstacles(offered)) == "multi_link"
         endpoints = on_all(hosts, learner_listens, scheme)
         return [host.begin(learner_trains, endpoints) for host in hosts]
 

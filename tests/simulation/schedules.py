@@ -20,9 +20,11 @@ import pytest
 import torch
 
 from learners.learner import TorchLearner
-from learners.peers import worker
+from learners.peers import chunks, worker
+from learners.peers.transport import Transport
+from learners.reducers import tensors
 from tests.simulation import defects
-from tests.simulation.cluster import SimulatedCluster, Stuck
+from tests.simulation.cluster import SimulatedCluster, SimulatedTransport, Stuck
 from tests.support.robust import falsify_gram
 from tests.support.runs import small_config
 from workflow.arrays.digests import digest_of_weights
@@ -104,6 +106,18 @@ DIVIDED_OPTIONS = {
     "mixing, momentum with a false Gram matrix": (4, (*MIXING, "reducer.momentum=0.8")),
 }
 COLLECTIVE = "cluster.scheme=gloo_collective"
+RELAYED_SEEDS = 4_000_000  # from here on, a robust rule takes the path of GPUs, in several buckets
+RECOMMENDED = (*MIXING, "reducer.momentum=0.8", COLLECTIVE)
+FALSE_RESULT = "reducer.attacks={0: {use: 'learners.attacks:SignFlip'}}"
+RELAYED_OPTIONS = {
+    "relayed mixing": (4, RECOMMENDED),
+    "relayed median": (3, ("reducer.rule=median", COLLECTIVE)),
+    "relayed mixing, faulty relay": (4, RECOMMENDED),
+    "relayed mixing with NaN": (4, (*RECOMMENDED, ATTACK("NotANumber"))),
+    "relayed mixing with equivocation": (4, (*RECOMMENDED, ATTACK("Equivocate"))),
+    "relayed mixing with a false result": (4, (*RECOMMENDED, FALSE_RESULT)),
+    "relayed mixing with a false Gram matrix": (4, RECOMMENDED),
+}
 
 
 def sample(arrays):
@@ -112,11 +126,15 @@ def sample(arrays):
 
 @dataclass(frozen=True)
 class Regression:
+    hidden: int = 0
+
     def needs(self):
         return {"x": (3,)}
 
     def build(self):
-        return torch.nn.Linear(2, 1)
+        if not self.hidden:
+            return torch.nn.Linear(2, 1)
+        return torch.nn.Sequential(torch.nn.Linear(2, self.hidden), torch.nn.Linear(self.hidden, 1))
 
     def losses(self, network, arrays, generator=None):
         return {"total": (network(arrays["x"][:, :2]) - arrays["x"][:, 2:]).square().mean()}
@@ -179,7 +197,7 @@ class Schedule:
 
 
 def is_robust(option):
-    return "median" in option or "trimmed" in option or option in DIVIDED_OPTIONS
+    return "median" in option or "trimmed" in option or "mixing" in option
 
 
 def draw_defect(rng, option, learners):
@@ -204,8 +222,8 @@ def draw(seed):
         options = ["mean", "mean", *OPTIONS] if seed < LATER_SEEDS else [*LATER_OPTIONS]
         return draw_schedule(seed, rng, rng.choice(options))
     if seed >= DIVIDED_SEEDS:
-        option = rng.choice([*DIVIDED_OPTIONS])
-        if "with" in option or rng.random() < 0.7:
+        option = rng.choice([*(DIVIDED_OPTIONS if seed < RELAYED_SEEDS else RELAYED_OPTIONS)])
+        if "with" in option or "faulty relay" in option or rng.random() < 0.7:
             return draw_schedule(seed, rng, option)
     else:
         without_attack = [name for name in OPTIONS | LATER_OPTIONS if "with" not in name]
@@ -235,7 +253,7 @@ def count_of(schedule):
 
 
 def draw_schedule(seed, rng, option, fewest=1):
-    least, settings = (OPTIONS | LATER_OPTIONS | DIVIDED_OPTIONS)[option]
+    least, settings = (OPTIONS | LATER_OPTIONS | DIVIDED_OPTIONS | RELAYED_OPTIONS)[option]
     learners = rng.randint(max(least, fewest), 5)
     parts = learners if is_robust(option) else rng.randint(1, 3)
     work = (
@@ -243,6 +261,8 @@ def draw_schedule(seed, rng, option, fewest=1):
         f"replay.batches_per_sample={parts * rng.choice([0.25, 0.5])}",
         f"limits.steps_after_end={rng.choice([0, 6])}",
     )
+    if option in RELAYED_OPTIONS:
+        work += ("learners.model.hidden=8",)
     settings += (
         f"learners.count={learners}",
         f"transforms.count={rng.randint(1, 2)}",
@@ -322,6 +342,12 @@ def execute(schedule, place):
         patch.setattr("secrets.token_hex", lambda: str(schedule.seed))
         if "false Gram" in schedule.option:
             falsify_gram(patch, lambda group: group.members[group.rank] == 0, np.flip)
+        if schedule.option in RELAYED_OPTIONS:
+            patch.setattr(chunks, "BUCKET", 16)
+            patch.setattr(chunks, "ALIGNMENT", 1)
+            patch.setattr(tensors, "is_on_host", lambda values: False)
+        if "faulty relay" in schedule.option:
+            patch.setattr(SimulatedTransport, "all_gather", damaged_by_a_relay)
         if defect:
             cluster.injector = defects.Injector(defect, cluster)
             cluster.injector.install(patch)
@@ -334,6 +360,18 @@ def execute(schedule, place):
             return run.go(), [*read_journal(folder)]
         except Stuck:
             raise AssertionError(f"the run is stuck after {run.training.steps} steps") from None
+
+
+def damaged_by_a_relay(transport, out, own):
+    """In the ring, the last rank changes a bit of its predecessor's part as it passes that on."""
+    finish = Transport.all_gather(transport, out, own)
+
+    def wait():
+        finish()
+        if transport.group.rank < transport.group.size - 2:
+            out.view(torch.int32)[-2 * len(own)] ^= 1
+
+    return wait
 
 
 def counting_steps(evaluate):
@@ -393,7 +431,10 @@ def check_blame(schedule, summary, events):
         faulty |= {e["learner"] for e in events if "it raised a GPU error" in e.get("why", "")}
     excluded = {e["learner"] for e in events if e["event"] in ("learner/excluded", "vote/excluded")}
     assert set(summary["suspects"]) <= faulty, summary["suspects"]
-    if "false Gram" in schedule.option and not (schedule.faults or defect):
+    if "faulty relay" in schedule.option and not (schedule.faults or defect):
+        assert [e for e in events if e["event"] == "reduce/rolled_back"], "it was not noticed"
+        assert not [e for e in events if e["event"] == "reduce/disputed"], "it led to a dispute"
+    if "with a false" in schedule.option and not (schedule.faults or defect):
         disputes = [{e["learner"], *e["by"]} for e in events if e["event"] == "reduce/disputed"]
         assert disputes, "the lie was not noticed"
         assert all(faulty < names for names in disputes), disputes

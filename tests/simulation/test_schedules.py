@@ -16,6 +16,8 @@ from tests.simulation.schedules import (
     LATER_OPTIONS,
     LATER_SEEDS,
     QUIET_SEEDS,
+    RELAYED_OPTIONS,
+    RELAYED_SEEDS,
     Fault,
     check,
     clean_run,
@@ -62,6 +64,15 @@ def test_schedules_of_the_later_options(option):
 def test_schedules_of_divided_rules(option):
     for seed in islice((seed for seed in count(DIVIDED_SEEDS) if draw(seed).option == option), 3):
         check(seed)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("option", RELAYED_OPTIONS)
+def test_schedules_of_robust_rules_on_the_path_of_gpus(option):
+    schedules = map(draw, range(RELAYED_SEEDS, RELAYED_SEEDS + 400))
+    schedules = [one for one in schedules if one.option == option]
+    check(next(one.seed for one in schedules if not (one.faults or one.defect)))
+    check(next(one.seed for one in schedules if one.faults))
 
 
 @pytest.mark.medium

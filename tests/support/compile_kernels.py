@@ -23,7 +23,7 @@ def compile_simulation() -> None:
 
 def compile_reducers_and_flow() -> None:
     # These kernels declare their signatures, so importing them compiles them.
-    from learners.reducers import kernels, sorting  # noqa: F401
+    from learners.reducers import kernels  # noqa: F401
 
     for dtype in scans.FLOATS:
         values = np.zeros(scans.BLOCK + 1, dtype)

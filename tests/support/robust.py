@@ -1,11 +1,9 @@
 """A small regression for robust rules, and an aggregator that lies about its Gram matrix."""
 
-from types import FunctionType
-
 import numpy as np
 
-from learners.peers import direct
-from learners.peers.robust import gram_sum
+from learners.peers.phases.gram_sum import GramSum
+from learners.reducers.pairwise import mirrored
 from workflow.state.journal import read_journal, run_file
 
 WIDTH = 40
@@ -39,12 +37,12 @@ def events(run, name):
 
 def falsify_gram(patch, is_liar, change):
     """Let a rank announce other inner products, and vouch for them. `is_liar` gets its group."""
-    # The liar has its own copy of the function, as simulated ranks run in threads.
-    scope = vars(gram_sum) | {"finite_gram": lambda rows: change(gram_sum.finite_gram(rows))}
-    falsified = FunctionType(gram_sum.sum_grams.__code__, scope)
+    honest = GramSum.__call__
 
-    def sum_grams(gather, *arguments, **options):
-        function = falsified if is_liar(gather._transport.group) else gram_sum.sum_grams
-        return function(gather, *arguments, **options)
+    def falsified(self, own):
+        if is_liar(self._mailboxes[0]._transport.group):
+            with np.errstate(all="ignore"):
+                own = {index: change(mirrored(gram)) for index, gram in own.items()}
+        return honest(self, own)
 
-    patch.setattr(direct, "sum_grams", sum_grams)
+    patch.setattr(GramSum, "__call__", falsified)

@@ -40,6 +40,7 @@ class RankDescription(NamedTuple):
 
     capabilities: Capabilities
     shape: GradientShape | None  # None for a reducer
+    environment: str = ""  # a fingerprint of all that can change a learner's rounding
 
 
 class Contribution(NamedTuple):
@@ -57,8 +58,12 @@ class ClaimKind(enum.Enum):
 
     GRADIENT = enum.auto()
     GRAM = enum.auto()  # the inner products within a chunk
+    GRAM_SUM = enum.auto()  # a piece of their sum, or checksums of its terms
     FINDINGS = enum.auto()  # the gradients that an aggregator called unusable
     UPDATE = enum.auto()
+    VERDICT = enum.auto()  # whether an aggregator accepts that, given its own result
+    SUMMARY = enum.auto()  # of the values that all ranks must have alike
+    OBJECTION = enum.auto()  # whether any check of a rank has failed
 
 
 class Claim(NamedTuple):
@@ -66,7 +71,7 @@ class Claim(NamedTuple):
 
     kind: ClaimKind
     owners: tuple[int, ...]  # the ranks that aggregate these values
-    position: int = 0  # of a gradient among those of its step, or of the chunk of a GRAM
+    position: int = 0  # of a gradient among those of its step, or of a part of the inner products
 
 
 class Summand(NamedTuple):
@@ -134,7 +139,7 @@ class Block:
         steps: The gradients of each step, in the order in which they are aggregated.
         aggregators: The ranks that aggregate chunks.
         replicas: How many of them aggregate each chunk. The first sends its result and the others
-            keep their own, so a wrong result shows in the digests unless all of them are faulty.
+            check it, so a wrong result shows in the digests unless all of them are faulty.
         timeout_s: How long to wait for a peer.
         idle_timeout_s: The same for ranks that compute no gradient, if it is longer.
         quorum: A step with fewer finite gradients is skipped, which ends the block.
@@ -146,7 +151,8 @@ class Block:
         atomic: The block changes state that only one rank holds, so a fault undoes all its steps.
         hashed: Whether the learners report a digest of their weights at the end.
         checks: What they check in each step.
-        traced: Whether all ranks hash all that they send and receive, which locates a dispute.
+        traced: Whether no value is relayed, and the ranks hash all that they have sent and received
+            if they disagree. That locates a dispute.
         disputes: Pairs of ranks that ignore each other's digests.
         queued: It was sent during the previous block. Only a rank that finished that one runs it.
     """

@@ -14,12 +14,13 @@ SHARED_MEMORY = "shared_memory"
 MULTI_LINK = "multi_link"
 GLOO = "gloo"
 GLOO_COLLECTIVE = "gloo_collective"
-COLLECTIVE = (NCCL, GLOO_COLLECTIVE)  # these take the mean with torch.distributed's all-reduce
+COLLECTIVE = (NCCL, GLOO_COLLECTIVE)  # these use the collectives of torch.distributed
 IN_PROCESS = "in_process"  # for inline runs
 AUTO = "auto"
 # Obstacles that only rank the schemes, and do not rule out one that the user chose.
 ONE_HOST = "the learners are on one host"
 FEW_LINKS = "cluster.interfaces lists fewer than two"
+WHOLE_GRADIENTS = "the rule needs whole gradients, which would fill the memory of a GPU"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,28 +59,29 @@ class GroupSpec:
 
     @property
     def collective(self) -> bool:
-        """Whether the group takes the mean with `Transport.all_reduce`."""
+        """Whether the group uses `Transport.all_reduce` and `all_gather`, which relay values."""
         return self.scheme in COLLECTIVE or self.on_device
 
 
-def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> Mapping[str, str]:
+def obstacles(
+    learners: Sequence[Capabilities], *, direct: bool = True, no_collectives: str = ""
+) -> Mapping[str, str]:
     """Return why each scheme cannot be used, or "" if it can, in order of preference.
 
     Args:
         learners: The members of the group.
-        mean: Whether the update is a plain mean, which the learners take themselves.
         direct: Whether dense gradients go straight to the learners that aggregate them.
+        no_collectives: Why their aggregation rules out the COLLECTIVE schemes, if it does.
     """
     gpus = {learner.gpu for learner in learners}
     one_host = len({learner.machine for learner in learners}) == 1
     several_links = all(len(learner.addresses) > 1 for learner in learners)
-    plain_mean = mean and direct and not any(learner.tampers for learner in learners)
     requirements = {
         NCCL: {
             "not every learner has a GPU": "" not in gpus,
             "learners share a GPU": len(gpus) == len(learners),
             "PyTorch was built without NCCL": all(learner.nccl for learner in learners),
-            "the configured aggregation runs on the CPU": plain_mean,
+            no_collectives: not no_collectives,
         },
         SHARED_MEMORY: {
             "the learners are on several hosts": one_host,
@@ -90,7 +92,7 @@ def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> 
             FEW_LINKS: several_links,
         },
         GLOO: {},
-        GLOO_COLLECTIVE: {"it takes only the plain mean of dense gradients": plain_mean},
+        GLOO_COLLECTIVE: {no_collectives: not no_collectives},
     }
     return {
         scheme: next((why for why, met in needs.items() if not met), "")
@@ -104,16 +106,16 @@ def choose_scheme(rejected: Mapping[str, str]) -> str:
 
 
 def choose(
-    learners: Sequence[Capabilities], wanted: str, *, mean: bool, direct: bool
+    learners: Sequence[Capabilities], wanted: str, *, direct: bool = True, no_collectives: str = ""
 ) -> tuple[str, dict[str, str]]:
     """Return the scheme for the setting `wanted`, and the obstacles of those that have one.
 
     Raises:
         ConfigError: These learners cannot use the wanted scheme.
     """
-    found = obstacles(learners, mean=mean, direct=direct)
+    found = obstacles(learners, direct=direct, no_collectives=no_collectives)
     scheme = choose_scheme(found) if wanted == AUTO else wanted
-    if found[scheme] not in ("", ONE_HOST, FEW_LINKS):
+    if found[scheme] not in ("", ONE_HOST, FEW_LINKS, WHOLE_GRADIENTS):
         raise ConfigError(f"cluster.scheme: {scheme} cannot be used, because {found[scheme]}.")
     return scheme, {name: why for name, why in found.items() if why and name != scheme}
 

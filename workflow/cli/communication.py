@@ -37,7 +37,7 @@ def explain(devices: Sequence[Capabilities], interfaces: Sequence[str]) -> list[
         f"network interfaces: {', '.join(interfaces) or 'only loopback'}"
     ]
     for case, learners in cases.items():
-        rejected = obstacles(learners, mean=True, direct=True)
+        rejected = obstacles(learners)
         chosen = choose_scheme(rejected)
         lines.append(f"{case}: {chosen} is chosen, as the first available scheme")
         for scheme, why in rejected.items():

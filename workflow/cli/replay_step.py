@@ -57,8 +57,9 @@ def run(options: argparse.Namespace) -> int:
     until = min(s for s in past.digests if s >= step)  # a block's digest covers all its steps
     again = replay(folder, until, past, saved)
     built = plan(config)
-    if again.digests.get(until) != past.digests[until] and getattr(built.optimizer, "fused", False):
-        # Earlier versions had no fused Adam, and their configs do not say so.
+    optimizer = getattr(built.optimizer, "optimizer", built.optimizer)  # without any schedule
+    if again.digests.get(until) != past.digests[until] and getattr(optimizer, "fused", False):
+        # Earlier versions did not fuse Adam, or not with a schedule. Their configs do not say so.
         unfused = replay(folder, until, past, saved, "learners.optimizer.fused=false")
         again = unfused if unfused.digests.get(until) == past.digests[until] else again
     first = 0 if saved is None else saved.facts["step"]
@@ -79,6 +80,8 @@ def run(options: argparse.Namespace) -> int:
     causes = "a different machine, version or thread count, or frames lost in the original run"
     if past.updates[until].get("plan") == "collective":
         causes = f"the collective mean, whose rounding one process cannot repeat, {causes}"
+    if config.reducer.momentum:
+        causes = f"the momentum that a replaced learner lost, {causes}"
     print(
         f"the journal has {past.digests[until]}; the first step that differs is {wrong}. Possible "
         f"causes: {causes}."

@@ -216,34 +216,14 @@ class ActorFactory:
         arguments: Mapping[str, Any],
         attacks: Mapping[int, Attack],
     ) -> tuple[ActorHandle, ActorFuture]:
-        from learners.peers.worker import Aggregation, start_worker
+        from learners.peers.worker import start_worker
 
-        plan = self._plan
-        wanted = self._config.reducer
-        # Where the ranks compare digests, these also show damaged messages.
-        trusted = plan.reducer_ranks or (plan.mean and not wanted.votes)
-        has_attacks = plan.attacks or plan.reducer_attacks
-        aggregation = Aggregation(
-            rule=plan.rule,
-            gradients=plan.gradients,
-            voting=wanted.votes,
-            exact=wanted.votes and wanted.tolerance is None,
-            compression=plan.compression,
-            gram_chunks=plan.gram_chunks,
-            momentum=wanted.momentum,
-            plugin=wanted.use is not None,
-            sharded_plugin=plan.division is Division.FIXED_CHUNKS,
-            optimizer=plan.optimizer,
-            threads=self._config.learners.threads,
-            checksums=trusted and wanted.replicas == 1,
-            plain=not (wanted.votes or plan.reducer_ranks or has_attacks),
-        )
         options = {
             "use": use,
             "arguments": arguments,
             "inline": self.inline,
             "name": name,
-            "aggregation": aggregation,
+            "aggregation": self._plan.aggregation,
             "reducer": kind == "reducer",
             "shard_attack": attacks.get(actor_index(name)),
         }

@@ -8,8 +8,7 @@ from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import Reducer
 from learners.reducers.suspicion import Suspicion
 from learners.reducers.voted import rule_tolerating
-from workflow.averaging import Cheapest, Direct
-from workflow.averaging.traits import Division, RuleTraits
+from workflow.averaging.traits import RuleTraits
 from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.rules import accepts_count
@@ -58,16 +57,13 @@ def build_trainer(
         driver,
         asked,
         start=actors.reducer if plan.reducer_ranks else None,
-        carried=_carried_state(driver, plan),
+        carried=_carried_state(driver, plan, learners),
         division=plan.division,
     )
     group = RankGroup(driver, config, learners, reducers)
     rule = RuleTraits.of(plan.rule)
-    scheduled = not isinstance(plan.averaging, Cheapest | Direct)
-    partial_sums = scheduled or plan.compression is not None or plan.division is Division.UNDIVIDED
-    # Votes and replicas compare the individual gradients, unless the config asks for partial sums.
-    verified = asked.votes or asked.replicas > 1
-    sums = rule.of_sums and not asked.use and (partial_sums or not verified)
+    aggregation = plan.aggregation
+    partial_sums = aggregation.asks_for_sums
 
     def planner(suspects: dict[str, str]) -> DataParallelPlanner:
         votes = None
@@ -92,9 +88,7 @@ def build_trainer(
             learners=learners,
             reducers=reducers,
             group=group,
-            connector=Connector(
-                driver, config, averaging=plan.averaging if sums else None, inline=actors.inline
-            ),
+            connector=Connector(driver, config, aggregation=aggregation, inline=actors.inline),
             dealer=Dealer(
                 parts=config.parts,
                 slots=config.learners.count,
@@ -164,7 +158,7 @@ def _rule_for(plan: Plan, learners: int) -> Rule:
     return rule
 
 
-def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
+def _carried_state(driver: DriverContext, plan: Plan, learners: LearnerGroup) -> CarriedState:
     config = plan.config
     reducers = config.reducer.count if plan.reducer_ranks else 0
     compressed = plan.compression is not None
@@ -175,7 +169,7 @@ def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
         Reducer(rule=plan.rule, quorum=plan.configured_quorum, suspicion=suspicion),
         residuals=(reducers or config.parts) if compressed else 0,
         shards=(reducers or config.learners.count) if sharded else 0,
-        momenta=config.learners.count if config.reducer.momentum else 0,
+        momenta=learners if config.reducer.momentum else None,
     )
 
 

@@ -107,7 +107,7 @@ def _all_reduces(
     among: str,
 ) -> Iterator[Finding]:
     try:
-        scheme, _ = choose(offered, wanted, mean=True, direct=True)
+        scheme, _ = choose(offered, wanted)
     except ConfigError as e:
         yield Finding("cluster", "all-reduce", False, str(e))
         return

@@ -9,10 +9,11 @@ import torch
 
 import billow
 from learners import reducers
-from learners.peers.chunks import COLUMNS, ChunkAggregator
+from learners.peers.chunks import put_update
 from learners.reducers.gram_rules import fit_rule
 from learners.reducers.pairwise import precise_gram
 from learners.reducers.rules import protect_statistics
+from learners.reducers.tensors import COLUMNS
 from tests.support.robust import config, events, falsify_gram
 from workflow.averaging.traits import RuleTraits
 from workflow.driver.launch import load_plan
@@ -74,7 +75,7 @@ def test_a_chunk_protects_buffers_across_its_blocks():
     protect_statistics(reducers.krum, gradients, expected, buffers=20)
     out = torch.empty(len(expected))
     fitted = fit_rule(reducers.krum, precise_gram(gradients))
-    ChunkAggregator()(fitted, [*torch.tensor(gradients)], out, buffers=20, measure=False)
+    put_update(fitted, [*torch.tensor(gradients)], out, buffers=20)
     np.testing.assert_array_equal(out, expected)
 
 
@@ -120,11 +121,11 @@ def test_replicated_reducers_outvote_a_lie_about_a_gram_matrix(tmp_path, monkeyp
     ("learners", "reducer", "expected"),
     [
         (8, {}, 1.75),
-        (8, {"rule": "median"}, 4),
-        (16, {"rule": "median", "max_byzantine": 1}, 2.75),
-        (16, MIXING, 2.75),
-        (8, {"rule": "krum", "max_byzantine": 2}, 3.25),
-        (5, {"rule": {"use": f"{__name__}:Halved"}, "max_byzantine": 1}, 4),
+        (8, {"rule": "median"}, 4.375),
+        (16, {"rule": "median", "max_byzantine": 1}, 2.8125),
+        (16, MIXING, 2.8125),
+        (8, {"rule": "krum", "max_byzantine": 2}, 3.5),
+        (5, {"rule": {"use": f"{__name__}:Halved"}, "max_byzantine": 1}, 5),
     ],
 )
 def test_check_states_what_a_learner_sends(tmp_path, capsys, learners, reducer, expected):
@@ -140,7 +141,7 @@ def test_check_states_what_a_learner_sends(tmp_path, capsys, learners, reducer, 
 @pytest.mark.parametrize(("count", "f", "warns"), [(16, None, True), (16, 7, 0), (5, None, 0)])
 def test_check_warns_if_stating_f_would_save_most(caplog, count, f, warns):
     billow.check(config(count, rule="median", max_byzantine=f))
-    assert ("sends 8.0 gradients" in caplog.text) == ("max_byzantine" in caplog.text) == warns
+    assert ("sends 8.4 gradients" in caplog.text) == ("max_byzantine" in caplog.text) == warns
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,13 @@
 """With `reducer.momentum`, a rule aggregates the learners' momenta."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import numpy as np
 import pytest
 
 import billow
 from learners.learner import TorchLearner
+from learners.peers.phases.momentum import Momentum
 from learners.reducers import mixed_trimmed_mean
 from tests.support.robust import config, events
 
@@ -15,6 +16,7 @@ pytestmark = pytest.mark.medium
 SETTING = {"rule": "mixed_trimmed_mean", "max_byzantine": 1, "momentum": 0.8}
 ADAM = "learners.optimizer={use: 'learners.optimizers:Adam', lr: 0.01}"
 SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.01}"
+TEN = "limits.max_steps=10"
 LONG = ("limits.max_steps=20",)
 
 
@@ -65,13 +67,24 @@ def test_a_resume_is_exact(tmp_path, overrides):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-@pytest.mark.parametrize("scheme", ["shared_memory", "gloo"])
-def test_a_replacement_takes_over_the_momentum(tmp_path, scheme):
+@pytest.mark.parametrize("scheme", ["shared_memory", "gloo", "gloo_collective"])
+def test_only_a_replacement_starts_without_momentum_and_a_resume_is_exact(
+    tmp_path, monkeypatch, scheme
+):
+    def forget(momentum, name, *arguments):
+        calls[name] += 1
+        if (name, calls[name]) == ("learner-1", 6):
+            momentum.residuals.clear()
+        add(momentum, name, *arguments)
+
+    add, calls = Momentum.add, Counter()
+    monkeypatch.setattr(Momentum, "add", forget)
     settings = config(3, **SETTING)  # each step waits for all three
     clean = billow.run(settings, *LONG, inline=True, out=tmp_path / "clean")
     kill = "faults=[{at_step: 5, actor: learner-1}]"
-    run = billow.run(settings, *LONG, kill, f"cluster.scheme={scheme}", out=tmp_path / "run")
+    run = billow.run(settings, TEN, kill, f"cluster.scheme={scheme}", out=tmp_path / "run")
     assert run.summary["restarts"] == 1
+    run = billow.resume(run.folder, *LONG)
     assert run.summary["weights_digest"] == clean.summary["weights_digest"]
 
 

@@ -38,6 +38,12 @@ class Network(torch.nn.Sequential):
             print(x.device.type, file=file)
         return super().forward(x)
 
+class Wide(torch.nn.Sequential):
+    def __init__(self):
+        nn = torch.nn
+        first, last = nn.Conv2d(2, 1100, 1), nn.Conv2d(1100, 1, 1)
+        super().__init__(first, nn.BatchNorm2d(1100), nn.Conv2d(1100, 1100, 1), nn.Tanh(), last)
+
 class Pointwise(torch.nn.PReLU):
     def forward(self, x):
         return self.weight * x[:, :1] + torch.ones(x.shape[-1], device=x.device)
@@ -72,6 +78,8 @@ for function in (model, model.module(), on_cpu):
         torch.testing.assert_close(function(x).cpu(), on_cpu(start))
 """
 KILL = "faults=[{actor: learner-1, at_step: 5}]"
+RECOMMENDED = "reducer={rule: mixed_trimmed_mean, max_byzantine: 1, momentum: 0.8}"
+SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.001}"
 
 
 @pytest.fixture(scope="module")
@@ -150,6 +158,24 @@ def test_four_gpus_abort_nccl_and_go_on_after_a_learner_is_killed(command):
     assert (summary["restarts"], {group["scheme"] for group in groups}) == (1, {"nccl"})
     assert [len({*group["devices"]}) for group in groups[:2]] == [4, 3]
     assert f"on {', '.join(summary['devices'])}; scheme nccl" in said
+
+
+def test_the_recommended_rule_trains_over_nccl_and_survives_a_kill(command):
+    wide = "learners.model.network={use: 'mine:Wide'}"  # in several buckets
+    attack = "learners.attacks={2: {use: 'learners.attacks:SignFlip', scale: 10}}"
+    robust = "learners.count=4", RECOMMENDED, SOAP, wide, "limits.max_steps=8"
+    command("run", "my.yaml", *robust, attack, "--out", "run")
+    summary = json.loads(Path("run/summary.json").read_text())
+    expected = billow.run("my.yaml", *robust, attack, out="cpu", inline=True).summary
+    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=0.02)
+    assert [(group["scheme"], group["plan"]) for group in events("reduce/group")] == [
+        ("nccl", "direct")
+    ]
+
+    command("run", "my.yaml", *robust, KILL, "--out", "killed")
+    summary = json.loads(Path("killed/summary.json").read_text())
+    assert (summary["scheme"], summary["restarts"], summary["suspects"]) == ("nccl", 1, {})
+    assert (summary["training_steps"], summary["weights_agree"]) == (8, True)
 
 
 def test_a_start_that_hangs_leads_to_gloo_at_its_second_failure(command):

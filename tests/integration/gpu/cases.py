@@ -1,5 +1,6 @@
 """Tests that need a GPU or the stand-in for one. `test_stand_in.py` runs them in a subprocess."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields, is_dataclass, replace
 
@@ -17,7 +18,9 @@ from tests.contracts.test_every_model import MODELS, arrays
 from tests.integration.inference import cases as waves
 from tests.integration.ingest import test_surrogates as surrogates
 from tests.integration.research import kit, test_callbacks
+from tests.support import robust
 from tests.support.gpu.stand_in import counts
+from tests.support.runs import run_in
 from workflow import plugins
 from workflow.averaging.blocks import Block, Contribution
 from workflow.averaging.schemes import GroupSpec
@@ -202,6 +205,21 @@ def test_other_aggregations_and_optimizers_train(run_small, settings):
     assert (summary["training_steps"], summary["weights_agree"]) == (12, True), summary["reason"]
     assert summary["loss_last"] < summary["loss_first"]
     assert all(device.startswith("GPU") for device in summary["devices"])
+
+
+@pytest.mark.parametrize("rule", ["median", "bulyan", "mixed_trimmed_mean"])
+def test_a_robust_rule_leaves_gradients_and_momenta_on_the_gpu_and_resumes(tmp_path, rule):
+    def note(run):
+        seen[run.training.steps] = counts["to_host"]
+
+    seen = {}
+    settings = robust.config(7, 200, rule=rule, max_byzantine=1, momentum=0.8)
+    settings["limits"] = {"max_steps": 12, "steps_after_end": 4}
+    whole = run_in(tmp_path, text=json.dumps(settings), inline=True, on_turn=note)
+    assert seen[10] - seen[2] < 7 * 4 * 200 * 201  # in eight steps, less than one gradient each
+    billow.run(settings, "limits.max_steps=6", inline=True, out=tmp_path / "part")
+    resumed = billow.resume(tmp_path / "part", "limits.max_steps=12", inline=True)
+    assert resumed.summary["weights_digest"] == whole.summary["weights_digest"]
 
 
 @pytest.mark.parametrize("stages", [None, "sync", "stale", "greedy"])

@@ -259,7 +259,7 @@ def test_a_corrupt_shard_is_rejected_and_its_learner_is_excluded(run_small, step
 @pytest.mark.parametrize("shared", [MEDIAN, VOTES])
 @pytest.mark.slow
 def test_a_dispute_blames_neither_learner_and_separates_them(peers, monkeypatch, shared):
-    gather = DirectAllReduce._gather
+    gather = DirectAllReduce._publish
 
     def deceive_rank_0(self, *arguments):
         transport = self._transport
@@ -275,8 +275,8 @@ def test_a_dispute_blames_neither_learner_and_separates_them(peers, monkeypatch,
         vars(transport).pop("start", None)
         return result
 
-    monkeypatch.setattr(DirectAllReduce, "_gather", deceive_rank_0)
-    monkeypatch.setattr(Trust, "tolerated", lambda self: 1)  # so that rank 0 is sent a chunk
+    monkeypatch.setattr(DirectAllReduce, "_publish", deceive_rank_0)
+    monkeypatch.setattr(Trust, "tolerated", lambda self: 1)
     finished = peers(shared)
     (dispute,) = finished.events("reduce/disputed")
     assert {dispute["learner"], *dispute["by"]} == {"learner-0", "learner-1"}

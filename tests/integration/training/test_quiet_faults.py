@@ -10,10 +10,10 @@ import torch
 
 import billow
 from learners.learner import TorchLearner
-from learners.peers import worker
 from tests.support.blocks import use_long_blocks
 from tests.support.runs import use_single_steps
 from workflow.arrays.digests import digest_of_weights
+from workflow.averaging import exchange
 from workflow.errors import RunFailed
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal
@@ -119,7 +119,7 @@ def test_a_quiet_fault_names_its_learner_and_changes_no_checkpoint(
 def test_a_gradient_is_checked_without_peers_and_in_the_direct_all_reduce(
     run, wave_config, tmp_path, monkeypatch, fault, settings
 ):
-    monkeypatch.setattr(worker, "MAX_VALUES", 0)
+    monkeypatch.setattr(exchange, "GATHERED_VALUES", 0)
     expected = billow.run(wave_config, *settings, out=tmp_path / "clean", inline=True).summary
     inject(monkeypatch, fault, on_learner_0(lasting=False))
     summary = run(*settings).summary

@@ -1,5 +1,5 @@
 // A mock of the CUDA runtime and of NCCL for the CUDA build of PyTorch. "Device" memory is host
-// memory and kernels do nothing (site/on_host.py computes instead). NCCL's sums run in a thread,
+// memory and kernels do nothing (site/on_host.py computes instead). NCCL's calls run in a thread,
 // wait for their peers as real kernels do, and end only when they complete or are aborted.
 // MOCK_NCCL: "hangs" (the start never ends), "broken" (it fails), "once" (it fails after the first).
 #include <cuda_runtime_api.h>
@@ -7,6 +7,7 @@
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
+#include <algorithm>
 #include <atomic>
 #include <condition_variable>
 #include <cstdio>
@@ -94,7 +95,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** f, unsigne
 enum { SUCCESS = 0, SYSTEM_ERROR = 2, IN_PROGRESS = 7, RANKS = 16, CHUNK = 1 << 20 };
 struct Id { char text[128]; };
 struct Config { size_t size; unsigned magic, version; int blocking; };
-struct Shared { std::atomic<long> phase[RANKS]; char slot[RANKS][CHUNK]; };
+struct Shared { std::atomic<long> phase[RANKS]; size_t bytes[RANKS]; char slot[RANKS][CHUNK]; };
 struct Comm {
   int rank, size; bool blocking; long phase = 0; Shared* shared; std::string file;
   std::atomic<int> state{IN_PROGRESS}; std::atomic<bool> aborted{false};
@@ -163,6 +164,56 @@ int ncclAllReduce(const char* from, char* to, size_t count, int type, int, Comm*
       if (!c->barrier()) break;
     }
     of(s)->done++;
+  });
+  return 0;
+}
+int ncclAllGather(const char* from, char* to, size_t count, int type, Comm* c, cudaStream_t s) {
+  if (type != 7) return 4;
+  of(s)->queued++;
+  c->post([=] {
+    for (size_t at = 0; at < 4 * count && !c->aborted; at += CHUNK) {
+      size_t n = std::min<size_t>(CHUNK, 4 * count - at);
+      memcpy(c->shared->slot[c->rank], from + at, n);
+      if (!c->barrier()) break;
+      for (int r = 0; r < c->size; r++) memcpy(to + 4 * count * r + at, c->shared->slot[r], n);
+      if (!c->barrier()) break;
+    }
+    of(s)->done++;
+  });
+  return 0;
+}
+// A group of transfers must be an all-to-all: one send to each rank, and one receipt of equal size.
+struct Transfer { char* data = nullptr; size_t bytes = 0; };
+static thread_local struct { int depth = 0; Comm* c = nullptr; cudaStream_t s; Transfer out[RANKS], in[RANKS]; } group;
+int ncclGroupStart() { group.depth++; return 0; }
+int ncclSend(char* from, size_t count, int type, int peer, Comm* c, cudaStream_t s) {
+  group.c = c; group.s = s; group.out[peer] = {from, 4 * count};
+  return type == 7 && group.depth ? 0 : 4;
+}
+int ncclRecv(char* to, size_t count, int type, int peer, Comm* c, cudaStream_t s) {
+  group.c = c; group.s = s; group.in[peer] = {to, 4 * count};
+  return type == 7 && group.depth ? 0 : 4;
+}
+int ncclGroupEnd() {
+  if (--group.depth || !group.c) return 0;
+  auto all = group; Comm* c = all.c; group = {};
+  of(all.s)->queued++;
+  c->post([=] {
+    for (int shift = 0; shift < c->size && !c->aborted; shift++) {
+      int source = (c->rank + c->size - shift) % c->size;
+      Transfer out = all.out[(c->rank + shift) % c->size], in = all.in[source];
+      c->shared->bytes[c->rank] = out.bytes;
+      if (!c->barrier()) break;
+      if (c->shared->bytes[source] != in.bytes) { fprintf(stderr, "mock NCCL: sizes differ\n"); abort(); }
+      size_t most = *std::max_element(c->shared->bytes, c->shared->bytes + c->size);
+      for (size_t at = 0; at <= most && !c->aborted; at += CHUNK) {
+        if (at < out.bytes) memcpy(c->shared->slot[c->rank], out.data + at, std::min<size_t>(CHUNK, out.bytes - at));
+        if (!c->barrier()) break;
+        if (at < in.bytes) memcpy(in.data + at, c->shared->slot[source], std::min<size_t>(CHUNK, in.bytes - at));
+        if (!c->barrier()) break;
+      }
+    }
+    of(all.s)->done++;
   });
   return 0;
 }

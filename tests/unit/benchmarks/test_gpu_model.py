@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.training import gpu_model
+from learners.reducers import Mean
 from workflow.averaging.blocks import GradientShape, RankDescription
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import Capabilities
-from workflow.averaging.strategies import Cheapest
 from workflow.config.schema import ClusterConfig, ReducerConfig
 from workflow.training.planners.handshake import Connector
 
@@ -33,8 +34,11 @@ def test_any_number_of_gpus_uses_nccl(ranks):
     events = []
     journal = SimpleNamespace(write=lambda name, **fields: events.append(fields))
     config = SimpleNamespace(reducer=ReducerConfig(), cluster=ClusterConfig())
+    config.learners = SimpleNamespace(optimizer={})
     driver = SimpleNamespace(journal=journal, patience_s=80)
-    connector = Connector(driver, config, averaging=Cheapest(), inline=False)
+    connector = Connector(
+        driver, config, aggregation=Aggregation(rule=Mean(), gradients=ranks), inline=False
+    )
     nodes = [SimpleNamespace(name=f"learner-{i}", kind="learner") for i in range(ranks)]
     offered = [
         Capabilities(machine=str(i // 4), addresses=("a",), gpu=str(i), nccl=True)

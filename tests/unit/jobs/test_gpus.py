@@ -82,11 +82,9 @@ def test_the_simulation_gets_no_gpu_of_a_learner(tmp_path, settings, dedicated, 
 
 def test_a_chosen_scheme_is_used_or_refused_and_nccl_avoids_loopback():
     learners = [Capabilities(machine="m", addresses=("x",), gpu=gpu, nccl=True) for gpu in "ab"]
-    assert choose(learners, "gloo", mean=True, direct=True)[0] == "gloo"
-    with pytest.raises(
-        ConfigError, match="nccl cannot be used, because the configured aggregation"
-    ):
-        choose(learners, "nccl", mean=False, direct=True)
+    assert choose(learners, "gloo")[0] == "gloo"
+    with pytest.raises(ConfigError, match="nccl cannot be used, because of votes"):
+        choose(learners, "nccl", no_collectives="of votes")
     for scheme, address in [("nccl", "x"), ("gloo", "127.0.0.1")]:
         assert group_specs(learners, scheme, timeout_s=1, secret=b"")[1].addresses == (address,)
 

@@ -124,7 +124,7 @@ def test_the_kernels_do_not_grow_with_the_number_of_equal_layers():
 
 
 def test_the_bases_are_refreshed_less_often_later():
-    assert [*filter(is_refreshed, range(900, 1500))] == [920, 960, 1000, 1200, 1400]
+    assert [*filter(is_refreshed, range(3900, 4500))] == [3920, 3960, 4000, 4200, 4400]
 
 
 def test_a_step_leaves_the_precision_of_the_models_products_alone():

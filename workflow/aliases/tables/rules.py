@@ -5,7 +5,7 @@ MODULES: dict[str, str] = {}
 NAMES: dict[str, str] = {
     "learners.peers.reducer_ranks:WeighingAllReduce": "learners.peers.direct:DirectAllReduce",
     "learners.reducers.mixing:aggregate_transformed": (
-        "learners.reducers.gram_rules:aggregate_transformed"
+        "workflow.compat.adapters.pairwise:aggregate_transformed"
     ),
     **{
         f"learners.reducers.pairwise:{name}": f"workflow.compat.adapters.pairwise:{name}"
@@ -44,11 +44,9 @@ _WITH_RENAMED_ARGUMENTS = (
     "workflow.compat.adapters.pairwise:squared_distances",
     "learners.reducers.rules:Mean.__call__",
     "learners.reducers.rules:Mean.kappa",
-    "learners.reducers.rules:MeanAroundMedian.__call__",
     "learners.reducers.rules:MeanAroundMedian.kappa",
-    "learners.reducers.rules:Median.__call__",
     "learners.reducers.rules:Median.kappa",
-    "learners.reducers.rules:TrimmedMean.__call__",
+    "learners.reducers.rules:TensorRule.__call__",
     "learners.reducers.rules:TrimmedMean.kappa",
     "learners.reducers.rules:byzantine_ratio",
     "learners.reducers.rules:check_byzantine_count",
@@ -87,7 +85,7 @@ _OFFERS = {"offers": "gradients"}
 KEYWORDS: dict[str, dict[str, str]] = {
     **dict.fromkeys(_WITH_RENAMED_ARGUMENTS, _LIARS | _OFFERS),
     **dict.fromkeys(_RULES_WITH_A_TOLERANCE, _LIARS),
-    "learners.peers.worker:Aggregation": {"weighing": "gram_chunks"},
+    "workflow.averaging.exchange:Aggregation": {"weighing": "gram_chunks"},
     "learners.reducers.mixing:euclidean_norm": {"offer": "gradient"},
     "workflow.training.voting.coordinator:VoteCoordinator": _LIARS | {"team": "learners"},
     "workflow.training.voting.step_vote:StepVote": {"answers": "replies", "told": "concluded"},

@@ -1,11 +1,14 @@
-"""Released functions of distances. The rules take theirs from `precise_gram`."""
+"""Released functions of distances and mixing. The rules now start from `precise_gram`."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import numpy as np
 
 from learners.reducers.pairwise import check_finite
-from learners.reducers.rules import BLOCK
+from learners.reducers.rules import BLOCK, takes_blocks
+from workflow.protocols import Rule
 from workflow.types import Array
 
 
@@ -33,3 +36,17 @@ def centred_gram(gradients: Array, centre: Array) -> Array:
         block -= centre[begin : begin + BLOCK]
         gram += block @ block.T
     return gram
+
+
+def aggregate_transformed(
+    shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule
+) -> Array:
+    """Apply a rule to gradients (k, d) whose columns `put(begin, end, block)` writes."""
+    rows, size = shape
+    width = BLOCK if takes_blocks(rule) else size
+    updates = []
+    for begin in range(0, size, width):
+        block = np.empty((rows, min(width, size - begin)), np.float32)
+        put(begin, begin + block.shape[1], block)
+        updates.append(rule(block))
+    return np.concatenate(updates)

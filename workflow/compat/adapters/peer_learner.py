@@ -7,9 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from learners.learner import TorchLearner
-from learners.peers.worker import Aggregation, Worker, make_transport
+from learners.peers.worker import Worker, make_transport
 from workflow.averaging import schemes
 from workflow.averaging.blocks import Block, BlockReport, CarriedKeys, Fault, FaultKind
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.plans import AllReducePlan
 from workflow.protocols import Attack, Compression, Rule
 
@@ -40,6 +41,7 @@ class PeerLearner(TorchLearner):
             compression=compression,
             optimizer=self._optimizer_plugin,
             threads=self._threads,
+            attacks=self._attack is not None or shard_attack is not None,
         )
         self.worker = Worker(
             self,

@@ -402,6 +402,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._expect(snapshot, source.node, self._learners.silent_s)
         for reducer in self._training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
+        for name in others if self._config.reducer.momentum else ():  # each holds its own
+            self._expect(snapshot, self._learners.members[name].node, self._learners.silent_s)
         return snapshot
 
     def _request_check(self, learner: ActorHandle, final: bool) -> ActorFuture | None:

@@ -30,9 +30,9 @@ def gradients_sent(plan: Plan, faults: int) -> float:
         return own * reducer.replicas
     replicas = min(count, faults + 1)  # of each chunk
     if not RuleTraits.of(plan.rule).is_divisible:  # one aggregator sends the whole update
-        return own * (replicas - 1) + count - replicas
+        return own * (replicas - 1) + count - 1
     weights = count - 1 if reducer.sends == "weights" else 0
-    return (own * replicas * (count - 1) + count - replicas + weights) / count
+    return (own * replicas * (count - 1) + count - 1 + weights) / count
 
 
 def describe_traffic(plan: Plan, gradient_bytes: int) -> list[str]:

@@ -21,6 +21,7 @@ from workflow.abilities.model_abilities import supports
 from workflow.abilities.transform_abilities import Sampler
 from workflow.aliases.keywords import batch_size_method
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.plans import LinkCosts
 from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
 from workflow.config.loader import Config
@@ -217,6 +218,29 @@ class Plan:
         if self.reducer_ranks:
             return reducer.count * reducer.replicas if reducer.count > 1 and not reducer.use else 1
         return self.config.learners.count if RuleTraits.of(self.rule).uses_gram else 1
+
+    @property
+    def aggregation(self) -> Aggregation:
+        """All that the exchange of gradients takes from the config."""
+        reducer = self.config.reducer
+        return Aggregation(
+            rule=self.rule,
+            gradients=self.gradients,
+            voting=reducer.votes,
+            exact=reducer.votes and reducer.tolerance is None,
+            averaging=self.averaging,
+            compression=self.compression,
+            gram_chunks=self.gram_chunks,
+            momentum=reducer.momentum,
+            reducers=reducer.count if self.reducer_ranks else 0,
+            replicas=reducer.replicas,
+            plugin=reducer.use is not None,
+            division=self.division,
+            sends_weights=reducer.sends == "weights",
+            optimizer=self.optimizer,
+            threads=self.config.learners.threads,
+            attacks=bool(self.attacks or self.reducer_attacks),
+        )
 
     @property
     def works_in_place(self) -> bool:

@@ -17,6 +17,11 @@ from workflow.training.membership.learner_registry import LearnerRegistry
 log = logging.getLogger(__name__)
 
 DISPUTED = "disputed"  # in place of a digest: the learners' weights differ, without a majority
+EQUAL_ROUNDING = (
+    "Run all learners on one model of processor or GPU, with the same software. On CPUs, it is "
+    "enough to export MKL_CBWR=AVX2 and ATEN_CPU_CAPABILITY=avx2 for all of them; use "
+    "MKL_CBWR=COMPATIBLE if some are from AMD."
+)
 FEWEST_OTHERS = 3  # that have a majority without the source, even if one of them is faulty
 
 
@@ -196,5 +201,5 @@ def no_majority(step: int, names: Sequence[str]) -> QuorumError:
     return QuorumError(
         f"The weights of {', '.join(names)} diverged at step {step} and no majority agrees. "
         "Check that the model and optimizer are deterministic and change weights only in "
-        "the optimizer step. On mixed hardware, set reducer.sends=weights."
+        f"the optimizer step. Mixed hardware can also be the cause. {EQUAL_ROUNDING}"
     )

@@ -53,7 +53,7 @@ INLINE_STEPS = 8  # few, because a stop request and the progress line wait for t
 BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
 COLLECTIVE_BLOCK_S = 2.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
-HASH_S = 60.0  # between the journal's digests of the weights, under the collective mean
+HASH_S = 60.0  # between the journal's digests of the weights, under a collective scheme
 
 
 class DataParallelPlanner:
@@ -135,7 +135,7 @@ class DataParallelPlanner:
         if self._inline:
             return math.inf
         wanted_s = BLOCK_S_PER_LEARNER * len(self._learners.members)
-        shortest_s = COLLECTIVE_BLOCK_S if self._connector.collective else BLOCK_S
+        shortest_s = COLLECTIVE_BLOCK_S if self._connector.exchange.collective else BLOCK_S
         return min(max(shortest_s, wanted_s), LONGEST_BLOCK_S)
 
     def plan(self, steps: Sequence[PreparedStep], step_s: float) -> Request | StepResult | None:
@@ -181,6 +181,8 @@ class DataParallelPlanner:
             return False
         block = self._assignments[0].block
         if block.atomic or block.traced or self._skipped_in_row or self._timeouts.in_row:
+            return False
+        if self._carried.lends_momenta:
             return False
         same_learners = len(self._learners.in_step()) == len(self._group.nodes)
         return same_learners and self._learners.steady()
@@ -296,7 +298,8 @@ class DataParallelPlanner:
         return None
 
     def _must_hash(self) -> bool:
-        return not self._connector.collective or time.monotonic() > self._hashed_at + HASH_S
+        is_due = time.monotonic() > self._hashed_at + HASH_S
+        return is_due or not self._connector.exchange.collective
 
     def _assign(
         self, block: Block, names: Sequence[str], steps: Sequence[PreparedStep]
@@ -324,13 +327,14 @@ class DataParallelPlanner:
     def _assign_winners(self, block: Block, step: PreparedStep, vote: VoteResult) -> Assignment:
         """Let the aggregators load the gradients that won a vote."""
         assert self._votes is not None
+        exchange = self._connector.exchange
         inputs = [
             Contribution(name, actor_index(name), block.aggregators, vote.digests[name])
             for name in sorted(vote.gradients, key=actor_index)
         ]
-        if self._connector.plan is not None:  # only the ranks that add it up need a gradient
+        if exchange.plan is not None:  # only the ranks that add it up need a gradient
             ranks: dict[str, tuple[int, ...]] = defaultdict(tuple)
-            for summand in block.summands(inputs, self._connector.replicas):
+            for summand in block.summands(inputs, exchange.replicas):
                 for gradient in summand.inputs:
                     ranks[gradient.name] += (summand.rank,)
             inputs = [gradient._replace(ranks=ranks[gradient.name]) for gradient in inputs]
@@ -359,9 +363,8 @@ class DataParallelPlanner:
         for rank, batches in enumerate(_inputs_by_rank(assignment, steps)):
             visible = block.as_seen_by(rank)
             own: tuple[Any, ...] = (shared if visible is block else visible, RefList(batches))
-            outputs: Sequence[str] = ()
-            if block.atomic:
-                state, outputs = self._carried.lend(block, rank)
+            state, outputs = self._carried.lend(block, rank)
+            if state or outputs:
                 own += (CarriedKeys(inputs=[*state], outputs=outputs), RefList([*state.values()]))
             arguments.append(own)
             assignment.outputs.append(outputs)
@@ -395,13 +398,14 @@ class DataParallelPlanner:
         # A failed block that is undone, or that ballots will follow, needs no verdict.
         moot = replies.failed() and (assignment.block.atomic or self._votes is not None)
         stopped = {} if moot else {rank: reports[rank] for rank in sound if rank in reports}
-        verdict = self._soundness.judge(assignment, stopped, collective=self._connector.collective)
+        exchange = self._connector.exchange
+        verdict = self._soundness.judge(assignment, stopped, late=exchange.is_collective_mean)
 
         review = Review()
         if finished:
             self._timeouts.in_row = 0
             typical = _typical_rank({rank: reports[rank] for rank in in_sync})
-            review = self._reader.read(assignment, replies, typical, self._connector.schedule)
+            review = self._reader.read(assignment, replies, typical, exchange.schedule)
             self._links.note_progress()
         review.agreed = not verdict.checksums
         review.finish = partial(self._finish, assignment, replies, sound, review.steps, verdict)
@@ -472,6 +476,7 @@ class DataParallelPlanner:
                 values.update(zip(keys, call.payloads, strict=True))
             last_update = last_step - 1 if skipped else last_step
             self._learners.newest = self._carried.update(values, last_update)
+        self._carried.note_taken(assignment.block)
         if last.parts:
             part = next(iter(last.parts.values()))
             self._learners.example = assignment.prepared[len(steps) - 1].batches[part]

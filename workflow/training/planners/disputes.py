@@ -1,7 +1,8 @@
 """Find the pairs of ranks that contradict each other, from their digests of one traced step.
 
-Two honest ranks never form such a pair. A difference spreads to everything that is computed from
-it, so only the earliest kind of values that differ counts.
+Such a step sends all values straight to their receivers, even under NCCL. So two honest ranks never
+form such a pair. A difference spreads to everything that is computed from it, so only the earliest
+kind of values that differ counts.
 """
 
 from __future__ import annotations
@@ -51,12 +52,15 @@ def disputing_pairs(
 
 
 def _comparable(claim: Claim, inputs: Sequence[Contribution], ranks: Collection[int]) -> list[Pair]:
-    """Return a sender with each receiver, and the ranks that aggregated equal values."""
+    """Return a sender with each receiver, and the ranks that computed from equal values."""
     if claim.kind is ClaimKind.GRADIENT:
         gradient = inputs[claim.position]
         computed = gradient.ranks + gradient.auditors  # differences among these are left to ballots
         return [(gradient.ranks[0], owner) for owner in claim.owners if owner not in computed]
-    received = [(claim.owners[0], rank) for rank in ranks]
-    if claim.kind in (ClaimKind.GRAM, ClaimKind.FINDINGS):
-        return received
-    return [*received, *combinations(claim.owners, 2)]
+    if claim.kind is ClaimKind.VERDICT:
+        return [*combinations(claim.owners, 2)]
+    if claim.kind is ClaimKind.SUMMARY:  # of values that were found equal
+        return [*combinations(ranks, 2)]
+    if claim.kind is ClaimKind.OBJECTION:  # its cause lies with a rank that has not reported
+        return []
+    return [(claim.owners[0], rank) for rank in ranks]

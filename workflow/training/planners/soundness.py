@@ -115,9 +115,12 @@ class Soundness:
         assignment: Assignment,
         reports: Mapping[int, BlockReport],
         *,
-        collective: bool = False,
+        late: bool = False,
     ) -> Verdict:
-        """Read the reports, by rank, of the learners that finished exactly the committed steps."""
+        """Read the reports, by rank, of the learners that finished exactly the committed steps.
+
+        If the weights are compared `late`, a difference has already entered the updates.
+        """
         if not reports:
             return Verdict()
         finished = next(iter(reports.values())).steps
@@ -150,9 +153,9 @@ class Soundness:
         elif len(set(stated.values())) == 1 < len(stated):
             verdict.agreed[verdict.step] = next(iter(stated.values()))
         self._resolver.note_agreed(verdict.agreed)
-        if collective and self._resolver.undecided():
+        if late and self._resolver.undecided():
             self._resolver.note_losses(_losses(assignment, reports))
-        if collective and verdict.checksums and finished and not finished[-1].checksum:
+        if late and verdict.checksums and finished and not finished[-1].checksum:
             self._late = self._late or (verdict, _losses(assignment, reports))
         return verdict
 

@@ -7,7 +7,7 @@ import pytest
 
 import learners.reducers as reducers
 from learners.reducers import Mean, Median, TrimmedMean, mean, median, trimmed_mean
-from learners.reducers.rules import comparators
+from learners.reducers.sorting import comparators
 from workflow.config.schema import ReducerConfig
 from workflow.driver.planning.rules import build_rule
 from workflow.errors import ConfigError, DataError

@@ -1,0 +1,1 @@
+"""The phases of a step of the direct all-reduce; see `learners.peers.direct`."""

@@ -1,1 +1,0 @@
-"""What robust rules add to the direct all-reduce."""

@@ -1,0 +1,103 @@
+"""Learners whose optimizers round differently are refused before they train, and never blamed."""
+
+import os
+from itertools import count
+from pathlib import Path
+
+import pytest
+import torch
+
+import billow
+from learners.learner import TorchLearner
+from learners.optimizers import Adam
+from learners.peers import worker
+from learners.torch_optim import InverseSquareRoot, Scheduled
+from tests.support.robust import config, events
+from workflow.errors import NodeLost
+from workflow.plugins import Call
+
+SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.01}"
+ADAM = "learners.optimizer={use: 'learners.optimizers:Adam', lr: 0.01}"
+SCHEDULE = "learners.schedule={use: 'learners.torch_optim:InverseSquareRoot'}"
+needs_avx512 = pytest.mark.skipif(
+    not (torch.backends.mkl.is_available() and "avx512f" in Path("/proc/cpuinfo").read_text()),
+    reason="an older processor is simulated by limiting MKL to AVX2",
+)
+
+
+class OneOlder(TorchLearner):
+    def __init__(self, *, name, **options):
+        if name == "learner-1":
+            os.environ["MKL_ENABLE_INSTRUCTIONS"] = "AVX2"
+        super().__init__(name=name, **options)
+
+
+class OneOlderAsAdvised(OneOlder):
+    def __init__(self, **options):
+        os.environ["MKL_CBWR"] = "AVX2"
+        super().__init__(**options)
+
+
+@needs_avx512
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_session")
+def test_soap_is_refused_on_two_kinds_of_processor_until_the_advice_is_followed(tmp_path):
+    with pytest.raises(billow.RunFailed, match=r"Soap rounds differently.*MKL_CBWR=AVX2"):
+        billow.run(config(2), SOAP, f"learners.use={__name__}:OneOlder", out=tmp_path / "refused")
+    assert not events(billow.load_run(tmp_path / "refused"), "reduce/update")
+    advised = f"learners.use={__name__}:OneOlderAsAdvised"
+    summary = billow.run(config(2), SOAP, advised, out=tmp_path / "run").summary
+    assert (summary["training_steps"], summary["restarts"], summary["suspects"]) == (6, 0, {})
+
+
+@pytest.mark.medium
+def test_a_replacement_that_rounds_otherwise_ends_the_run_without_losing_a_step(
+    tmp_path, monkeypatch
+):
+    def is_replacement(learner):
+        return started.setdefault(learner, len(started)) >= 3
+
+    def describe(self, *arguments):
+        return honest(self, *arguments)._replace(environment=str(is_replacement(self.wrapped)))
+
+    def die_once(self, transport, block, step, *rest):
+        if (self.name, step, len(started)) == ("learner-1", 3, 3):
+            raise NodeLost("learner-1: killed")
+        return take_step(self, transport, block, step, *rest)
+
+    started, honest, take_step = {}, worker.Worker.describe, worker.Worker._step
+    settings = config(3, quorum=3, rule="median")
+    whole = billow.run(settings, SOAP, inline=True, out=tmp_path / "whole")
+    with monkeypatch.context() as patch:
+        patch.setattr(worker.Worker, "describe", describe)
+        patch.setattr(worker.Worker, "_step", die_once)
+        patch.setattr(TorchLearner, "try_optimizer", lambda self: str(is_replacement(self)))
+        with pytest.raises(billow.RunFailed, match="No learner is faulty"):
+            billow.run(settings, SOAP, inline=True, out=tmp_path / "run")
+    stopped = billow.load_run(tmp_path / "run").summary
+    assert (stopped["training_steps"], stopped["suspects"]) == (3, {})
+    resumed = billow.resume(tmp_path / "run", inline=True).summary
+    assert resumed["weights_digest"] == whole.summary["weights_digest"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("optimizer", [[SOAP], [ADAM, SCHEDULE]])
+def test_a_trial_that_passes_leaves_no_trace(tmp_path, monkeypatch, optimizer):
+    alike = billow.run(config(2), *optimizer, inline=True, out=tmp_path / "alike")
+    digests, trial = [], TorchLearner.try_optimizer
+    numbers = count()
+    monkeypatch.setattr(worker, "fingerprint", lambda *_: str(next(numbers)))
+    monkeypatch.setattr(
+        TorchLearner, "try_optimizer", lambda self: digests.append(trial(self)) or digests[-1]
+    )
+    mixed = billow.run(config(2), *optimizer, inline=True, out=tmp_path / "mixed")
+    assert len(digests) == 2
+    assert mixed.summary["weights_digest"] == alike.summary["weights_digest"]
+
+
+@pytest.mark.parametrize("fused", [True, False])
+def test_adam_stays_fused_under_a_schedule(fused):
+    schedule = Call.of({"use": f"{InverseSquareRoot.__module__}:InverseSquareRoot"}, "schedule")
+    plugin = Scheduled(optimizer=Adam(lr=0.1, fused=fused), schedule=schedule)
+    (group,) = plugin.build({"weight": torch.nn.Parameter(torch.ones(3))}).param_groups
+    assert bool(group["fused"]) == fused
