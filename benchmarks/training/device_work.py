@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_leaves
 
 FREE = {"empty", "new_empty", "empty_like", "lift_fresh", "_unsafe_view", "scalar_tensor"}
 OPTIMIZER = "_fused_adamw_"  # which a model of DDP has too
-LARGE_BYTES = 2**17  # from which an operation takes a CPU longer than its call
+LARGE_BYTES = 2**20  # from which an operation takes a CPU far longer than its call
 WRITE_FIRST = {"copy_", "zero_", "fill_", "_foreach_copy_"}  # they do not read their first argument
 ONLY_SHAPE = {"zeros_like", "new_zeros", "new_full"}
 PRODUCTS = {"mm", "bmm", "addmm_", "baddbmm_"}
@@ -46,8 +46,8 @@ class DeviceWork(TorchDispatchMode):
         if func.namespace == "aten" and not (func.is_view or name in FREE):
             touched = sum(map(_bytes, _touched(name, args, result)))
             self.kernels += 1
-            self.memory_bytes += touched * (name != OPTIMIZER)
-            self.large_s += took_s * (touched >= LARGE_BYTES)
+            self.memory_bytes += 0 if name == OPTIMIZER else touched
+            self.large_s += took_s if touched >= LARGE_BYTES else 0.0
         if name in PRODUCTS:
             self._add_product(*args[-2:])
         if name == "_linalg_eigh":
@@ -69,7 +69,18 @@ def _touched(name: str, args: Any, result: Any) -> list[Tensor]:
     written = args[0] if name.startswith("_foreach") and name.endswith("_") else result
     if name == "scatter_":  # only the indexed values
         read, written = args[2:], args[-1]
+    if name in PRODUCTS | {"dot"} and _is_same(*args[-2:]):
+        read = args[:-1]
     return [leaf for leaf in tree_leaves([read, written]) if isinstance(leaf, Tensor)]
+
+
+def _is_same(left: Tensor, right: Tensor) -> bool:
+    """A product of values with themselves reads them once."""
+    same_memory = left.untyped_storage() is right.untyped_storage()
+    return same_memory and (left.storage_offset(), left.numel()) == (
+        right.storage_offset(),
+        right.numel(),
+    )
 
 
 def _bytes(tensor: Tensor) -> int:

@@ -34,7 +34,6 @@ from learners.components import soap
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.peers import worker
-from learners.peers.chunks import MAX_BUCKETS
 from learners.peers.collective import MEASURE_EVERY
 from learners.peers.distributed import GlooTransport
 from learners.reducers.rules import Mean
@@ -57,7 +56,7 @@ LATENCY_MS = 0.015  # of a small all-reduce, for each doubling of the ranks
 LAUNCH_MS = 0.05  # for the host to post a collective
 OPTIMIZER_MS = 2.5
 CARD_GB_PER_S = RING_GB_PER_S / GPUS_PER_NODE  # an all-to-all has only its GPU's own card
-TRANSFER_MS = 0.001  # for the host to post each send and receipt of an all-to-all
+TRANSFER_MS = 0.001  # by which each send and receipt prolongs an all-to-all
 KERNEL_MS = 0.008  # for the host to launch one
 WAIT_MS = 0.1  # until the host notices that the GPU or NCCL has finished
 TFLOPS, TF32_TFLOPS = 14.0, 110.0  # 70 % of the peaks; the first is for float32 and float64
@@ -203,22 +202,20 @@ def device_ms(work: DeviceWork | RobustCounts) -> float:
     return work.kernels * KERNEL_MS + memory_ms + 1e-9 * work.flops / TFLOPS
 
 
-def robust_ms(counts: RobustCounts, ranks: int, compute_ms: float) -> float:
-    """Return the milliseconds per step with the recommended robust setting."""
+def robust_ms(counts: RobustCounts, ranks: int, compute_ms: float, own_ms: float) -> float:
+    """Return the milliseconds per step with the recommended setting, given the mean's `host_ms`."""
     leaving_node = (ranks - GPUS_PER_NODE) / (ranks - 1)
-    early_ms, late_ms = (
-        1e-6 * sent * leaving_node / CARD_GB_PER_S
-        for sent in (counts.early_bytes, counts.late_bytes)
-    )
-    # The first bucket is complete after its share of the backward pass.
-    hiding_ms = 2 / 3 * compute_ms * (1 - 1 / MAX_BUCKETS)
+    sent_at_ms = -math.inf  # from the end of the backward pass
+    for sent_bytes, to_come in counts.direct:
+        sent_at_ms = max(sent_at_ms, -to_come * 2 / 3 * compute_ms)
+        sent_at_ms += 2 * ranks * TRANSFER_MS + 1e-6 * sent_bytes * leaving_node / CARD_GB_PER_S
     ring_ms = 1e-6 * counts.ring_bytes / RING_GB_PER_S
-    latency_ms = counts.waits * LATENCY_MS * math.log2(ranks)
-    network_ms = max(0.0, early_ms - hiding_ms) + late_ms + ring_ms + latency_ms
-    calls_ms = counts.calls * LAUNCH_MS + counts.transfers * TRANSFER_MS
+    latency_ms = (counts.waits + counts.ring_calls) * LATENCY_MS * math.log2(ranks)
+    network_ms = sent_at_ms + ring_ms + latency_ms
+    calls_ms = (len(counts.direct) + counts.ring_calls) * LAUNCH_MS
     waits_ms = (counts.reads + counts.waits) * WAIT_MS
     validation_ms = compute_ms / 3 / MEASURE_EVERY
-    added_ms = device_ms(counts) + network_ms + calls_ms + waits_ms + counts.host_ms
+    added_ms = device_ms(counts) + network_ms + calls_ms + waits_ms + counts.host_ms + own_ms
     return compute_ms + validation_ms + OPTIMIZER_MS + added_ms
 
 
@@ -288,17 +285,19 @@ def _rows_for(
     least_ms = coordination_ms(ranks, quick=quick)
     robust = robust_step.count(ranks, robust_step.VALUES // (100 if quick else 1))
     robust_least_ms = 0.0 if quick else coordination_ms(ranks, quick=quick, robust=True)
+    figures = robust._asdict()
+    figures["direct_bytes"] = sum(sent for sent, _ in figures.pop("direct"))
     rows = [
         row(f"{ranks} GPUs: driver or ingest", "ms", least_ms),
         row(f"U-Net, {ranks} ranks, {counts.buckets} buckets", "calls", counts.calls),
         row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms),
-        *(row(f"robust rule, {ranks} ranks: {key}", "", n) for key, n in robust._asdict().items()),
+        *(row(f"robust rule, {ranks} ranks: {key}", "", n) for key, n in figures.items()),
     ]
     if not quick:
         rows.append(row(f"robust rule, {ranks} GPUs: driver or ingest", "ms", robust_least_ms))
     for compute_ms in (100, 30):
         ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
-        with_rule = robust_ms(robust, ranks, compute_ms)
+        with_rule = robust_ms(robust, ranks, compute_ms, own_ms)
         steps_ms = {
             "learners alone": ours,
             "the mean": max(ours, least_ms),

@@ -8,7 +8,7 @@ noisy gradients it mostly gives one, which is cheaper.
 from __future__ import annotations
 
 import statistics
-import time
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -24,23 +24,25 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from benchmarks.common.rows import timed
 from benchmarks.training.device_work import DeviceWork
-from benchmarks.training.one_gpu import TENSORS, Ones
+from benchmarks.training.one_gpu import TENSORS
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
-from learners.peers import chunks, distributed, worker
+from learners.peers import chunks, worker
+from learners.peers.distributed import NcclCollectives, ProcessGroupTransport
 from learners.peers.phases.gram_sum import GramSum
-from learners.peers.transport import Messages, Routes, Transport
-from learners.reducers import mixed_trimmed_mean, tensors
+from learners.reducers import mixed_trimmed_mean
+from learners.runtime import devices
 from learners.state import checksum
-from workflow.averaging.blocks import Block, Checks, Contribution
+from workflow.averaging.blocks import Block, Checks, Contribution, StepReport
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import NCCL, GroupSpec
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Batch
 
 VALUES = 10**8  # of a gradient
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=np.inf)
-TIMED_STEPS = 9
-READS = {"cpu", "tolist", "item", "__float__", "__int__", "__bool__"}
+TIMED_STEPS = 21
+READS = {"numpy", "tolist", "item", "__float__", "__int__", "__bool__"}
 
 
 class RobustCounts(NamedTuple):
@@ -50,33 +52,34 @@ class RobustCounts(NamedTuple):
     memory_bytes: float
     flops: float
     reads: int  # by the host, each of which waits for the GPU
-    calls: int  # of NCCL
-    transfers: int  # in its all-to-alls, to and from single peers
     waits: int  # for NCCL
-    early_bytes: float  # sent straight to their receivers, during the backward pass
-    late_bytes: float  # the same, once all gradients are complete
-    ring_bytes: float  # in all-gathers
-    host_ms: float  # Python and NumPy
+    ring_calls: int  # all-gathers
+    ring_bytes: float
+    host_ms: float  # of Python and NumPy in the all-reduce
+    # The bytes of each all-to-all, and the share of the backward pass that is still to come then.
+    direct: Sequence[tuple[float, float]]
 
 
 class Layers(nn.Module):
-    """Many tensors of one size, whose passes take no work."""
+    """Many tensors of one size, with zero gradients."""
 
     def __init__(self, values: int) -> None:
         super().__init__()
-        self.weights = nn.ParameterList(torch.ones(values // TENSORS) for _ in range(TENSORS))
-        self.unfinished = 0  # tensors in the backward pass
+        self.weights = nn.ParameterList(
+            torch.ones(values // TENSORS // 2 * 2) for _ in range(TENSORS)
+        )
+        self.unfinished: set[int] = set()  # the tensors that the backward pass has yet to reach
         for weight in self.weights:
             weight.register_post_accumulate_grad_hook(self._arrived)
 
     def forward(self, x: Tensor) -> Any:
-        self.unfinished = TENSORS
+        self.unfinished = {*map(id, self.weights)}
         for weight in self.weights:
-            x = Ones.apply(x.shape, weight) + x  # type: ignore[no-untyped-call]
-        return x
+            x = x + weight.sum()
+        return 0 * x
 
     def _arrived(self, weight: Tensor) -> None:
-        self.unfinished -= 1
+        self.unfinished.remove(id(weight))
 
 
 @dataclass(frozen=True)
@@ -93,57 +96,54 @@ class Model:
         return {"total": network(arrays["x"]).sum()}
 
 
-class EchoingPeers(Transport):
-    """Counts the calls that `NcclCollectives` would make. Every peer returns what it was sent."""
+class EchoingPeers(NcclCollectives):
+    """Billow's transport for NCCL, which is its own back end here, and counts the calls.
+
+    Every peer returns what it was sent. All steps have the same values, so once is enough.
+    """
 
     def __init__(self, group: GroupSpec, network: Layers) -> None:
-        super().__init__(group)
+        ProcessGroupTransport.__init__(self, group)
+        self._in_nccl = threading.Lock()
+        self._backend = self
         self._network = network
+        self._known: dict[int, tuple[int, list[Tensor]]] = {}  # the bytes of a list, by its id
         self.reset()
 
     def reset(self) -> None:
-        self.counts = dict.fromkeys(RobustCounts._fields[4:-1], 0)
-        self.own_s = 0.0  # spent in place of the peers
+        self.direct: list[tuple[int, float]] = []
+        self.ring_bytes = self.ring_calls = self.waits = 0
 
     def connect(self, endpoints: Sequence[Any]) -> None:
         """Do nothing."""
 
-    def close(self) -> None:
+    def abort(self) -> None:
         """Do nothing."""
 
-    def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
-        raise NotImplementedError("NCCL takes only the collectives")
+    def _call(self, function: Callable[[], None]) -> None:
+        function()
 
-    def all_to_all(self, routes: Routes) -> Callable[[], Messages]:
-        nothing = [torch.empty(0)] * self.group.size
-        for place in range(routes.depth):  # the host's work before each call
-            distributed._by_rank(routes.receive, place, [*nothing])
-            distributed._by_rank(routes.send, place, [*nothing])
-        sent = sum([one.nbytes for message in routes.send.values() for one in message])
-        self.counts["early_bytes" if self._network.unfinished else "late_bytes"] += sent
-        self.counts["calls"] += routes.depth
-        self.counts["transfers"] += 2 * routes.depth * self.group.size
-        self.counts["waits"] += 1
-        with self._uncounted():
-            for peer, buffers in routes.receive.items():
-                for buffer, own in zip(buffers, [*routes.send[peer], *buffers], strict=False):
-                    buffer.copy_(own) if len(own) == len(buffer) else buffer.zero_()
-        return lambda: routes.receive
+    def _timed_call(self, function: Callable[[], None]) -> None:
+        self.waits += 1
+        function()
 
-    def all_gather(self, out: Tensor, own: Tensor) -> Callable[[], None]:
-        self.counts["ring_bytes"] += out.nbytes - own.nbytes
-        self.counts["calls"] += 1
-        self.counts["waits"] += 1
-        with self._uncounted():
-            out.view(-1, len(own)).copy_(own)
-        return lambda: None
+    def _finish(self, transfer: Any) -> None:
+        """It is complete at once."""
 
-    @contextmanager
-    def _uncounted(self) -> Iterator[None]:
-        began = time.perf_counter()
+    def alltoall(self, incoming: list[Tensor], outgoing: list[Tensor]) -> None:
+        if id(outgoing) not in self._known:
+            self._known[id(outgoing)] = sum(values.nbytes for values in outgoing), outgoing
+            with _disable_current_modes():
+                for buffer, own in zip(incoming, outgoing, strict=True):
+                    buffer.copy_(own if len(own) == len(buffer) else torch.zeros(()))
+        to_come = len(self._network.unfinished) / TENSORS
+        self.direct.append((self._known[id(outgoing)][0], to_come))
+
+    def _allgather_base(self, out: Tensor, own: Tensor) -> None:
+        self.ring_bytes += out.nbytes - own.nbytes
+        self.ring_calls += 1
         with _disable_current_modes():
-            yield
-        self.own_s += time.perf_counter() - began
+            out.view(-1, own.numel()).copy_(own)
 
 
 class HostReads(TorchFunctionMode):
@@ -156,7 +156,7 @@ class HostReads(TorchFunctionMode):
 
 @contextmanager
 def _learner(ranks: int, values: int) -> Iterator[SimpleNamespace]:
-    """Yield the functions `step` and `passes` of a connected learner, and its `peers`."""
+    """Yield functions that take a step or parts of it on a connected learner, and its peers."""
     points = np.random.default_rng(1).normal(size=(ranks, 2))
     gram, unpacked = points @ points.T, GramSum._unpacked
     learner = TorchLearner(name="0", model=Model(values), optimizer=Adam(lr=1e-6), seed=0)
@@ -164,7 +164,9 @@ def _learner(ranks: int, values: int) -> Iterator[SimpleNamespace]:
         rule=mixed_trimmed_mean, gradients=ranks, gram_chunks=ranks, momentum=0.8
     )
     rank = worker.Worker(learner, name="0", aggregation=settings)
-    group = GroupSpec(scheme=NCCL, rank=0, size=ranks, addresses=(), timeout_s=60, secret=b"0")
+    group = GroupSpec(
+        scheme=NCCL, rank=0, size=ranks, addresses=("127.0.0.1",), timeout_s=60, secret=bytes(32)
+    )
     network: Any = learner._network
     peers = EchoingPeers(group, network)
     arrays = {"x": np.ones(1, np.float32)}
@@ -180,6 +182,11 @@ def _learner(ranks: int, values: int) -> Iterator[SimpleNamespace]:
         taken = worker.complete(rank._step(peers, block, min(steps), iter([batch])))
         assert not taken.skipped, taken.skipped
 
+    def all_reduce() -> None:
+        reduction: Any = rank._reduction
+        reduction.begin(0, inputs, {"0": reduction.gradients[0]})
+        reduction.finish(StepReport())
+
     def passes() -> None:
         network(torch.ones(1)).sum().backward()
         network.zero_grad()
@@ -187,18 +194,21 @@ def _learner(ranks: int, values: int) -> Iterator[SimpleNamespace]:
     with ExitStack() as patches:
         for place, name, value in (
             (worker, "make_transport", lambda *_: peers),
-            (tensors, "is_on_host", lambda values: False),
+            (devices, "is_on_host", lambda values: False),
             (GramSum, "_unpacked", lambda *given: (unpacked(*given), gram)[1]),
             (chunks, "BUCKET", values // chunks.MAX_BUCKETS // 2),  # as many as at the full size
+            (torch.cuda, "current_stream", lambda device: None),
             (checksum, "SMALL_BYTES", 1),
         ):
             patches.enter_context(mock.patch.object(place, name, value))
+        patches.callback(ProcessGroupTransport.close, peers)
         rank.warm_up(batch)
         rank.listen(group, learner.shape)
         fault = rank.connect([], None)
         assert fault is None, fault
-        step()  # the first one allocates, and has no momentum
-        yield SimpleNamespace(step=step, passes=passes, peers=peers)
+        for _ in range(2):  # these allocate, and the first has no momentum
+            step()
+        yield SimpleNamespace(step=step, all_reduce=all_reduce, passes=passes, peers=peers)
 
 
 def count(ranks: int, values: int = VALUES) -> RobustCounts:
@@ -208,7 +218,7 @@ def count(ranks: int, values: int = VALUES) -> RobustCounts:
             learner.passes()
         with DeviceWork() as work, HostReads() as reads:
             learner.step()
-        counts = learner.peers.counts
+        peers = learner.peers
     scale = VALUES / values
     return RobustCounts(
         kernels=work.kernels - passes.kernels,
@@ -216,18 +226,25 @@ def count(ranks: int, values: int = VALUES) -> RobustCounts:
         flops=scale * work.flops,
         reads=reads.count,
         host_ms=host_ms(ranks),
-        **{name: n * scale if name.endswith("bytes") else n for name, n in counts.items()},
+        direct=[(scale * sent, to_come) for sent, to_come in peers.direct],
+        waits=peers.waits,
+        ring_calls=peers.ring_calls,
+        ring_bytes=scale * peers.ring_bytes,
     )
 
 
 def host_ms(ranks: int) -> float:
-    """Time steps with the smallest gradient that has all buckets, less the GPU's share of them."""
-    smallest = 2 * chunks.MAX_BUCKETS * chunks.ALIGNMENT * ranks
-    with _learner(ranks, smallest) as learner:
-        times_s = []
+    """Time the all-reduce of a tiny gradient that has all buckets.
+
+    Only the operations on matrices (k, k) are large then. They are the GPU's, and are subtracted.
+    """
+    keep_freed_memory()  # as a learner does
+    values = 2 * chunks.MAX_BUCKETS**2 * ranks
+    with mock.patch.object(chunks, "ALIGNMENT", 1), _learner(ranks, values) as learner:
+        whole_s = [timed(learner.all_reduce) for _ in range(TIMED_STEPS)]
+        large_s = []
         for _ in range(TIMED_STEPS):
             with DeviceWork() as work:
-                learner.step()
-            step_s = timed(learner.step) - learner.peers.own_s
-            times_s.append(step_s - work.large_s - timed(learner.passes))
-    return 1e3 * statistics.median(times_s)
+                learner.all_reduce()
+            large_s.append(work.large_s)
+    return 1e3 * (statistics.median(whole_s) - statistics.median(large_s))

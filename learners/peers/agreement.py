@@ -30,6 +30,7 @@ class Mailbox:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._outgoing = [torch.empty(0), torch.empty(0)]
+        self._turn = 0
         self._layout: object = None
 
     def __call__(
@@ -46,46 +47,50 @@ class Mailbox:
             values: What this rank sends.
             spans: The range of those that each rank gets.
             sizes: The length of the vector from each rank.
-            others: Further tensors.
+            others: Further tensors, which follow the vector in each message.
             after: The waits of earlier exchanges, which are finished first.
         """
         transport = self._transport
-        rank = transport.group.rank
-        if (len(values), spans, sizes) != self._layout:
-            self._layout = len(values), spans, sizes
-            self._allocate(len(values), spans, sizes)
-        self._outgoing.reverse()  # peers may still read the previous vector
-        self._sent.reverse()
-        self._outgoing[0][: WORDS * len(values)].copy_(torch.from_numpy(values.view(np.float32)))
-        send = {peer: [one, *others.send.get(peer, ())] for peer, one in self._sent[0].items()}
-        receive = {peer: [one, *others.receive.get(peer, ())] for peer, one in self._from.items()}
-        wait = transport.all_to_all(Routes(send, receive, 1 + others.depth))
+        layout = len(values), spans, sizes, others
+        if layout != self._layout:
+            self._layout = layout
+            self._plan(*layout)
+        self._turn = 1 - self._turn  # peers may still read the previous vector
+        words = torch.from_numpy(values.view(np.float32))
+        self._outgoing[self._turn][: len(words)].copy_(words)
+        routes = self._routes[self._turn]
+        wait = transport.all_to_all(routes)
         yield
         for earlier in after:
             earlier()
         received = wait()
-        for peer, target in self._from.items():
-            if received[peer][0] is not target:  # a view of the peer's memory
-                target.copy_(received[peer][0])
-        joined = self._incoming.cpu().numpy().view(values.dtype).copy()
-        joined[self._own] = values[slice(*spans[rank])]
-        return joined, {peer: received[peer][1:] for peer in others.receive}
+        arrived = others.receive
+        if received is not routes.receive:  # they may be views of the peers' memory
+            for peer, buffers in routes.receive.items():
+                buffers[0].copy_(received[peer][0])
+            arrived = {peer: received[peer][1:] for peer in others.receive}
+        joined = self._incoming.to("cpu", copy=True).numpy().view(values.dtype)
+        joined[self._own] = values[slice(*spans[transport.group.rank])]
+        return joined, arrived
 
-    def _allocate(self, size: int, spans: Sequence[tuple[int, int]], sizes: Sequence[int]) -> None:
+    def _plan(
+        self, size: int, spans: Sequence[tuple[int, int]], sizes: Sequence[int], others: Routes
+    ) -> None:
         transport = self._transport
         rank = transport.group.rank
-        if len(self._outgoing[0]) < WORDS * size:
-            self._outgoing = [transport.allocate(2 * WORDS * size) for _ in range(2)]
         peers = [peer for peer in range(transport.group.size) if peer != rank]
-        self._sent = [
-            {peer: buffer[WORDS * spans[peer][0] : WORDS * spans[peer][1]] for peer in peers}
-            for buffer in self._outgoing
-        ]
         words = [WORDS * length for length in sizes]
         self._incoming = torch.empty(sum(words), dtype=torch.float32, device=transport.device)
-        parts = self._incoming.split_with_sizes(words)
-        self._from = {peer: parts[peer] for peer in peers}
         self._own = slice(sum(sizes[:rank]), sum(sizes[: rank + 1]))
+        parts = self._incoming.split_with_sizes(words)
+        receive = {peer: [parts[peer], *others.receive.get(peer, ())] for peer in peers}
+        if len(self._outgoing[0]) < WORDS * size:
+            self._outgoing = [transport.allocate(2 * WORDS * size) for _ in range(2)]
+        self._routes = []
+        for buffer in self._outgoing:
+            vectors = {span: buffer[WORDS * span[0] : WORDS * span[1]] for span in spans}
+            send = {peer: [vectors[spans[peer]], *others.send.get(peer, ())] for peer in peers}
+            self._routes.append(Routes(send, receive, 1 + others.depth))
 
 
 class AllGather:
@@ -96,17 +101,18 @@ class AllGather:
         self._ranks = transport.group.size
 
     def __call__(
-        self,
-        vector: Array,
-        send: Messages | None = None,
-        receive: Messages | None = None,
-        depth: int = 0,
-        after: Sequence[Callable[[], object]] = (),
+        self, vector: Array, send: Messages | None = None, receive: Messages | None = None
     ) -> Exchanges[tuple[Array, Messages]]:
-        """Return all vectors (ranks, n), and the other tensors that arrived; see `Mailbox`."""
+        """Return all vectors (ranks, n), and the other tensors that arrived."""
+        others = Routes(send or {}, receive or {}, 0) if send or receive else NO_ROUTES
+        return self.along_with(vector, others)
+
+    def along_with(
+        self, vector: Array, others: Routes, after: Sequence[Callable[[], object]] = ()
+    ) -> Exchanges[tuple[Array, Messages]]:
+        """The same for routes that repeat; see `Mailbox`."""
         spans = [(0, len(vector))] * self._ranks
         sizes = [len(vector)] * self._ranks
-        others = Routes(send or {}, receive or {}, depth)
         joined, received = yield from self._mailbox(vector, spans, sizes, others, after)
         return joined.reshape(self._ranks, -1), received
 

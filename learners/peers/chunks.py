@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -38,17 +39,25 @@ class Chunk:
         return flat[self.first : self.last]
 
 
+class Stripe(NamedTuple):
+    """Chunks with the same index from several buckets, and their rows side by side."""
+
+    chunks: Sequence[Chunk]
+    rows: Rows
+
+
 def bucket_ranges(size: int, parameters: int, chunks: int = 1) -> list[tuple[int, int]]:
     """Split a flat gradient in the order in which the backward pass completes it.
 
     The values after the first `parameters`, such as changes of buffers, are complete last. All
-    other buckets can be divided into so many `chunks` of one size.
+    other buckets can be divided into so many `chunks` of one size. They get smaller towards the
+    end of the pass, which leaves less time to hide their transfer.
     """
     count = min(MAX_BUCKETS, math.ceil(parameters / BUCKET))
     if count < 2:
         return [(0, size)]
     unit = ALIGNMENT * chunks
-    edges = [parameters * i // count // unit * unit for i in range(count + 1)]
+    edges = [parameters * i**2 // count**2 // unit * unit for i in range(count + 1)]
     return [*reversed([*pairwise(edges)]), (edges[-1], size)]
 
 

@@ -258,15 +258,16 @@ class DirectAllReduce(Reduction):
         self._gram: Array | None = None
         if self._is_exact():
             return
-        self._aggregator = RuleAggregator(rows, self._rank, with_grams=self._sums_grams)
+        stripes = self._scatter.stripes(rows)
+        self._aggregator = RuleAggregator(stripes, self._rank, with_grams=self._sums_grams)
         if not self._sums_grams:
             return
         if self._gram_sum is None or self._gram_sum.gradients != len(self._inputs):
-            stripes = {c.index: owners for owners, some in self._chunks.items() for c in some}
+            by_index = {c.index: owners for owners, some in self._chunks.items() for c in some}
             self._gram_sum = GramSum(
                 self._transport,
                 self._gram_mailboxes,
-                stripes,
+                by_index,
                 self._block.aggregators,
                 len(self._inputs),
             )

@@ -58,14 +58,6 @@ def _failure(error: Exception, otherwise: ExchangeFailed) -> Exception:
     return otherwise
 
 
-def _by_rank(messages: Messages, place: int, tensors: list[Tensor]) -> list[Tensor]:
-    """Enter the tensor at one place of each message into a list, and return that."""
-    for peer, message in messages.items():
-        if place < len(message):
-            tensors[peer] = message[place]
-    return tensors
-
-
 class ProcessGroupTransport(Transport):
     """Collectives and point-to-point transfers in a process group."""
 
@@ -73,6 +65,7 @@ class ProcessGroupTransport(Transport):
         super().__init__(group)
         self._backend: Any = None
         self._pending: deque[list[tuple[int | None, Any]]] = deque()  # (peer, transfer) by exchange
+        self._finished = 0  # exchanges that nobody has waited for yet
         self._works: deque[Any] = deque()  # the sums that are under way
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._errors: SimpleQueue[Exception | None] = SimpleQueue()  # None for a successful call
@@ -98,7 +91,7 @@ class ProcessGroupTransport(Transport):
         self._call(self._open)
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
-        return self._exchange(partial(self._post, send, receive), send, receive)
+        return self._exchange(partial(self._post, send, receive), Routes(send, receive, 0))
 
     def all_gather(self, out: Tensor, own: Tensor) -> Callable[[], None]:
         def post() -> None:
@@ -109,15 +102,13 @@ class ProcessGroupTransport(Transport):
         self._begin(post)
         return self._wait_for_oldest
 
-    def _exchange(
-        self, post: Callable[[], None], send: Messages, receive: Messages
-    ) -> Callable[[], Messages]:
-        self.sent_bytes += sum([t.nbytes for tensors in send.values() for t in tensors])
+    def _exchange(self, post: Callable[[], None], routes: Routes) -> Callable[[], Messages]:
+        self.sent_bytes += routes.sent_bytes
         self._begin(post)
 
         def wait() -> Messages:
             self._wait_for_oldest()
-            return receive
+            return routes.receive
 
         return wait
 
@@ -131,7 +122,12 @@ class ProcessGroupTransport(Transport):
             raise _failure(e, peer_disconnected(e)) from None
 
     def _wait_for_oldest(self) -> None:
-        self._timed_call(self._finish_oldest)
+        """A collective group finishes all exchanges in one call, as each call takes time."""
+        if not self._finished:
+            count = len(self._pending) if self.group.collective else 1
+            self._timed_call(partial(self._finish_oldest, count))
+            self._finished = count
+        self._finished -= 1
 
     def all_reduce(self, values: Tensor) -> Callable[[], None]:
         size = self.group.size
@@ -174,12 +170,13 @@ class ProcessGroupTransport(Transport):
                     transfer = getattr(self._backend, operation)([tensor], peer, DATA)
                     self._pending[-1].append((peer, transfer))
 
-    def _finish_oldest(self) -> None:
-        for peer, transfer in self._pending[0]:
-            if not self._store.ended:  # an abandoned thread waits for nobody
-                self.waiting_for(peer)
-            self._finish(transfer)
-        self._pending.popleft()
+    def _finish_oldest(self, count: int) -> None:
+        for _ in range(count):
+            for peer, transfer in self._pending[0]:
+                if not self._store.ended:  # an abandoned thread waits for nobody
+                    self.waiting_for(peer)
+                self._finish(transfer)
+            self._pending.popleft()
 
     def _on_end(self) -> None:
         """Runs in the rendezvous thread once any member, including this one, has left."""
@@ -298,15 +295,11 @@ class NcclCollectives(ProcessGroupTransport):
     def all_to_all(self, routes: Routes) -> Callable[[], Messages]:
         # The call may wait for peers to connect, so it runs in the thread.
         post = partial(self._post_to_all, routes, torch.cuda.current_stream(self.device))
-        return self._exchange(partial(self._call, post), routes.send, routes.receive)
+        return self._exchange(partial(self._call, post), routes)
 
     def _post_to_all(self, routes: Routes, stream: torch.cuda.Stream) -> None:
-        """Each call takes one tensor for every rank, which may be empty."""
         with self._using() as backend, torch.cuda.stream(stream):
-            nothing = torch.empty(0, dtype=torch.float32, device=self.device)
-            for place in range(routes.depth):
-                incoming = _by_rank(routes.receive, place, [nothing] * self.group.size)
-                outgoing = _by_rank(routes.send, place, [nothing] * self.group.size)
+            for incoming, outgoing in routes.calls(self.group.size, self.device):
                 self._pending[-1].append((None, backend.alltoall(incoming, outgoing)))
 
     @contextmanager

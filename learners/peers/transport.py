@@ -10,8 +10,9 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
-from functools import reduce
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import dataclass, field
+from functools import cached_property, reduce
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -22,18 +23,40 @@ from workflow.diagnosis import activity
 from workflow.errors import BillowError
 
 Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
+Call = tuple[list[Tensor], list[Tensor]]  # one incoming and one outgoing tensor for each rank
 
 Result = TypeVar("Result")
 # Work that yields before it waits for peers, so that the ranks of an inline run can take turns.
 Exchanges = Generator[None, None, Result]
 
 
-class Routes(NamedTuple):
-    """One rank's part of an exchange; see `Transport.start`."""
+@dataclass(frozen=True, eq=False)
+class Routes:
+    """One rank's part of an exchange, which many steps may repeat; see `Transport.start`.
+
+    Attributes:
+        depth: No rank sends another more tensors. All ranks state the same number.
+    """
 
     send: Messages
     receive: Messages
-    depth: int  # no rank sends another more tensors; all ranks state the same number
+    depth: int
+    _calls: list[Call] = field(default_factory=list)
+
+    @cached_property
+    def sent_bytes(self) -> int:
+        return sum(tensor.nbytes for tensors in self.send.values() for tensor in tensors)
+
+    def calls(self, ranks: int, device: torch.device) -> Sequence[Call]:
+        """Return the arguments of as many all-to-alls as the depth, padded with empty tensors."""
+        for place in range(len(self._calls), self.depth):
+            nothing = torch.empty(0, dtype=torch.float32, device=device)
+            incoming, outgoing = [nothing] * ranks, [nothing] * ranks
+            for messages, by_rank in ((self.receive, incoming), (self.send, outgoing)):
+                for peer, tensors in messages.items():
+                    by_rank[peer] = tensors[place] if place < len(tensors) else nothing
+            self._calls.append((incoming, outgoing))
+        return self._calls
 
 
 def complete(work: Exchanges[Result]) -> Result:

@@ -112,13 +112,17 @@ def _trimmed_combinations(matrix: Array, trim: int) -> Rule:
 
 @dataclass(frozen=True, kw_only=True)
 class _FirstPlusTrimmed(TensorRule):
-    """The first row, plus a share of the trimmed mean of the others."""
+    """The first row, plus a share of the trimmed mean of the others, which it may overwrite."""
 
     trim: int
     share: float
 
     def of_tensor(self, rows: Tensor) -> Tensor:
-        return rows[0].add(TrimmedMean(trim=self.trim).of_tensor(rows[1:]), alpha=self.share)
+        from learners.reducers import sorting
+
+        return rows[0].add(
+            sorting.trimmed_mean(rows[1:], self.trim, overwrite=True), alpha=self.share
+        )
 
 
 @dataclass(frozen=True, eq=False)

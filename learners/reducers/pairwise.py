@@ -27,7 +27,10 @@ def mirrored(lower: Array) -> Array:
 def distances_from_gram(gram: Array) -> Array:
     """Return the squared distances (k, k) from a Gram matrix."""
     size = np.diag(gram)
-    squared = np.maximum(np.add.outer(size, size) - gram - gram.T, 0)
+    squared = np.add.outer(size, size)
+    squared -= gram
+    squared -= gram.T
+    np.maximum(squared, 0, out=squared)
     np.fill_diagonal(squared, 0)
     return np.asarray(squared)
 

@@ -203,11 +203,12 @@ def protect_statistics(
 
 def protected(rows: Tensor, update: Tensor, buffers: int) -> Tensor:
     """Return the update as `protect_statistics` changes it."""
-    from learners.reducers import sorting, tensors
+    from learners.reducers import sorting
+    from learners.runtime import devices
 
     exposed = update.abs() > NEGLIGIBLE * sorting.median(rows.abs())
     exposed[len(update) - buffers :] = True
-    if not tensors.is_on_host(rows):  # selecting columns would wait for the GPU
+    if not devices.is_on_host(rows):  # selecting columns would wait for the GPU
         return sorting.median(rows).where(exposed, update)
     if not exposed.any():
         return update

@@ -14,17 +14,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.reducers import tensors
+from learners.runtime import devices
 
 FEW_EXTREMES = 2  # up to which a GPU removes them one by one, instead of sorting
 
 
-def trimmed_mean(rows: Tensor, trim: int) -> Tensor:
+def trimmed_mean(rows: Tensor, trim: int, *, overwrite: bool = False) -> Tensor:
     """Average each column without its `trim` lowest and `trim` highest values."""
     end = len(rows) - trim
-    if tensors.is_on_host(rows):
+    if devices.is_on_host(rows):
         return _mean(_compared(rows, selection(len(rows), trim, end - 1))[trim:end])
-    kept = rows.sort(0).values[trim:end] if trim > FEW_EXTREMES else _without_extremes(rows, trim)
+    if trim > FEW_EXTREMES:
+        kept = rows.sort(0).values[trim:end]
+    else:
+        kept = _without_extremes(rows if overwrite else rows.clone(), trim)
     return kept.mean(0, dtype=torch.float64).float()
 
 
@@ -41,7 +44,7 @@ def mean_around_median(rows: Tensor, without: int) -> Tensor:
     """
     count = len(rows)
     kept = count - without
-    on_host = tensors.is_on_host(rows)
+    on_host = devices.is_on_host(rows)
     ordered = torch.stack(_compared(rows, comparators(count))) if on_host else rows.sort(0).values
     middle = (ordered[(count - 1) // 2].double() + ordered[count // 2]) / 2
     start = (ordered[kept:] - middle < middle - ordered[:without]).sum(0, keepdim=True)
@@ -69,7 +72,6 @@ def _compared(rows: Tensor, pairs: Sequence[tuple[int, int]]) -> list[Tensor]:
 
 def _without_extremes(rows: Tensor, trim: int) -> Tensor:
     """Subtracting the extremes from a sum instead would fail for a huge one."""
-    rows = rows.clone()
     for find in (torch.argmin, torch.argmax) * trim:  # the first row takes the extreme's place
         rows = rows.scatter_(0, find(rows, 0, keepdim=True), rows[:1].clone())[1:]
     return rows

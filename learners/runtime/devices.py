@@ -44,3 +44,8 @@ def gpu_problem(device: torch.device) -> str:
     except (RuntimeError, AssertionError) as e:
         return f"PyTorch {version} cannot use it: {str(e).strip().splitlines()[0]}"
     return "" if total == 8**3 else f"a matrix product on it gave {total} instead of {8**3}"
+
+
+def is_on_host(values: torch.Tensor) -> bool:
+    """Choose between equivalent operations. Tests replace it to run those of a GPU on a CPU."""
+    return values.is_cpu

@@ -22,7 +22,7 @@ import torch
 from learners.learner import TorchLearner
 from learners.peers import chunks, worker
 from learners.peers.transport import Transport
-from learners.reducers import tensors
+from learners.runtime import devices
 from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, SimulatedTransport, Stuck
 from tests.support.robust import falsify_gram
@@ -345,7 +345,7 @@ def execute(schedule, place):
         if schedule.option in RELAYED_OPTIONS:
             patch.setattr(chunks, "BUCKET", 16)
             patch.setattr(chunks, "ALIGNMENT", 1)
-            patch.setattr(tensors, "is_on_host", lambda values: False)
+            patch.setattr(devices, "is_on_host", lambda values: False)
         if "faulty relay" in schedule.option:
             patch.setattr(SimulatedTransport, "all_gather", damaged_by_a_relay)
         if defect:

@@ -12,11 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.peers.chunks import Chunk, ChunkAggregator, is_finite, put_update
+from learners.peers.chunks import Chunk, ChunkAggregator, Stripe, is_finite, put_update
 from learners.reducers import tensors
 from learners.reducers.angles import LARGE, SMALL
 from learners.reducers.pairwise import mirrored
 from learners.reducers.tensors import Rows
+from learners.runtime import devices
 from learners.runtime.environment import gpu_products, torch_threads
 from workflow.protocols import Rule
 from workflow.types import Array
@@ -104,10 +105,10 @@ def aggregate_mean(rows: ChunkRows, task: Task, rank: int) -> Aggregated:
 
 
 class RuleAggregator:
-    """Applies any other rule to the rows of one step. The host waits once in each call.
+    """Applies any other rule to the rows of one step. The host reads only a few numbers.
 
     Args:
-        rows: The chunks that this rank aggregates.
+        stripes: What this rank aggregates. With `with_grams`, they are whole stripes.
         rank: This rank.
         with_grams: Whether the rule needs the Gram matrices.
 
@@ -116,23 +117,24 @@ class RuleAggregator:
         scales: By the aggregators of the chunks, the norm against which rounding is judged.
     """
 
-    def __init__(self, rows: ChunkRows, rank: int, *, with_grams: bool) -> None:
-        self._rows = rows
+    def __init__(self, stripes: Sequence[Stripe], rank: int, *, with_grams: bool) -> None:
         self._rank = rank
         self._with_grams = with_grams
         self.grams: dict[int, Array] = {}
         self.scales: dict[Owners, float] = {}
-        self._squares: dict[Owners, Array] = defaultdict(float)  # type: ignore[arg-type]
-        stripes = defaultdict(list)
-        for chunk in rows:
-            stripes[chunk.index, chunk.owners].append(chunk)
+        self._stripes: dict[Owners, list[Stripe]] = defaultdict(list)
+        self._squares: dict[Owners, Array] = {}  # of the rows; they may overflow
+        measure = tensors.inner_products if with_grams else _squared_norms
         with _exact_products():
-            measured = _read([self._measure(chunks) for chunks in stripes.values()])
-        for (index, owners), values in zip(stripes, measured, strict=True):
+            measured = _read([measure(stripe.rows) for stripe in stripes])
+        for stripe, values in zip(stripes, measured, strict=True):
+            first = stripe.chunks[0]
+            self._stripes[first.owners].append(stripe)
             if with_grams:
-                self.grams[index] = values
-            self._squares[owners] += values.diagonal() if with_grams else values
-        self._unusable = {owners: self._not_finite(owners) for owners in self._squares}
+                self.grams[first.index] = values
+            squares = values.diagonal() if with_grams else values
+            self._squares[first.owners] = self._squares.get(first.owners, 0.0) + squares
+        self._unusable = {owners: self._not_finite(owners) for owners in self._stripes}
 
     def __call__(self, task: Task) -> Aggregated:
         findings = {owners: Finding(unusable) for owners, unusable in self._unusable.items()}
@@ -159,17 +161,9 @@ class RuleAggregator:
         (total,) = _read([torch.stack(products).sum(0)])
         return Aggregated(findings, total if self._with_grams else mirrored(total))
 
-    def _measure(self, chunks: Sequence[Chunk]) -> Tensor:
-        """Return a stripe's Gram matrix, or else its squared norms, which may overflow."""
-        measure = tensors.inner_products if self._with_grams else _squared_norms
-        total = measure(self._rows[chunks[0]])
-        for chunk in chunks[1:]:
-            total += measure(self._rows[chunk])
-        return total
-
     def _not_finite(self, owners: Owners) -> frozenset[int]:
         suspects = np.flatnonzero(~np.isfinite(self._squares[owners])).tolist()
-        own = [rows for chunk, rows in self._rows.items() if chunk.owners == owners]
+        own = [stripe.rows for stripe in self._stripes[owners]]
         return frozenset(i for i in suspects if not all(is_finite(rows[i]) for rows in own))
 
     def _reduce(self, task: Task, owners: Owners, products: list[Tensor]) -> Tensor:
@@ -177,17 +171,19 @@ class RuleAggregator:
         squares = self._squares[owners][[*task.used]]
         fits = ((squares == 0) | ((squares > SMALL) & (squares < LARGE))).all()
         dtype = torch.float32 if fits else torch.float64
-        results = []
-        for chunk in (chunk for chunk in self._rows if chunk.owners == owners):
-            rows = _selected(self._rows[chunk], task.used)
-            out = chunk.of(task.results)
-            put_update(task.rule, rows, out, buffers=task.buffers_in(chunk))
-            results.append(torch.linalg.vector_norm(out, dtype=torch.float64))
-            if self._rank == owners[0] and self._with_grams:
-                products.append(_products_with(out, rows, dtype))
-            elif self._rank == owners[0]:
-                products.append(_all_products(out, rows, dtype))
-        return torch.stack(results).square().sum()
+        norms = []
+        for chunks, all_rows in self._stripes[owners]:
+            rows = _selected(all_rows, task.used)
+            targets = [chunk.of(task.results) for chunk in chunks]
+            update = targets[0] if len(chunks) == 1 else task.results.new_empty(len(rows[0]))
+            put_update(task.rule, rows, update, buffers=task.buffers_in(chunks[-1]))
+            if len(chunks) > 1:
+                torch._foreach_copy_(targets, update.split_with_sizes([*map(len, targets)]))
+            norms.append(torch.linalg.vector_norm(update, dtype=torch.float64))
+            if self._rank == owners[0]:
+                measure = _products_with if self._with_grams else _all_products
+                products.append(measure(update, rows, dtype))
+        return torch.stack(norms).square().sum()
 
 
 @contextmanager
@@ -222,5 +218,8 @@ def _products_with(update: Tensor, rows: Rows, dtype: torch.dtype) -> Tensor:
 
 def _all_products(update: Tensor, rows: Rows, dtype: torch.dtype) -> Tensor:
     """Return the lower triangle (k + 1, k + 1) of the products of the rows and the update."""
-    joined = torch.cat([rows, update[None]]) if isinstance(rows, Tensor) else [*rows, update]
-    return tensors.inner_products(joined, dtype)
+    if devices.is_on_host(update):
+        return tensors.inner_products([*rows, update], dtype)
+    products = torch.nn.functional.pad(tensors.inner_products(rows, dtype), (0, 1, 0, 1))
+    products[-1] = _products_with(update, rows, dtype)
+    return products

@@ -10,7 +10,6 @@ other; see `workflow.training.planners.disputes`.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -19,7 +18,7 @@ from torch import Tensor
 
 from learners.peers.chunks import Chunk
 from learners.peers.phases.aggregation import ChunkRows, Finding, Owners
-from learners.reducers import tensors
+from learners.runtime import devices
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Claim, ClaimKind, Contribution
 
@@ -44,7 +43,7 @@ class UpdateChecksum:
         self._keys = torch.from_numpy(keys).to(device)
 
     def __call__(self, update: Tensor) -> str:
-        if tensors.is_on_host(update):
+        if devices.is_on_host(update):
             return _hash([update])
         words = update.view(torch.int32)
         whole = len(words) - len(words) % LINE
@@ -66,11 +65,12 @@ def refused_results(
     """
     refused = set()
     for owners, chunks in checked.items():
-        pairs = [(chunk.of(results), chunk.of(update)) for chunk in chunks]
-        if tensors.is_on_host(update) and all(torch.equal(*pair) for pair in pairs):
+        own, published = ([chunk.of(flat) for chunk in chunks] for flat in (results, update))
+        if devices.is_on_host(update) and all(map(torch.equal, own, published)):
             continue
-        norms = [torch.linalg.vector_norm(a - b, dtype=torch.float64) for a, b in pairs]
-        if not math.hypot(*torch.stack(norms).tolist()) <= ROUNDING * scales.get(owners, 0.0):
+        difference = torch.cat(own) - torch.cat(published)
+        distance = float(torch.linalg.vector_norm(difference, dtype=torch.float64))
+        if not distance <= ROUNDING * scales.get(owners, 0.0):
             refused.add(owners)
     return refused
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from learners.peers.agreement import AllGather
 from learners.peers.chunks import Chunk
-from learners.peers.transport import Exchanges, Messages, Transport
+from learners.peers.transport import Exchanges, Messages, Routes, Transport
 from workflow.types import Array
 
 
@@ -50,13 +50,14 @@ class Gather:
             else:
                 for chunk in chunks:
                     self._direct[chunk.owners[0]].append(chunk)
-        self._depth = max(map(len, self._direct.values()), default=0)
+        depth = max(map(len, self._direct.values()), default=0)
         self._own = self._direct.pop(rank, [])
         peers = (peer for peer in range(transport.group.size) if peer != rank)
-        self._send = dict.fromkeys(peers, tuple(chunk.of(results) for chunk in self._own))
-        self._receive = {
+        send = dict.fromkeys(peers, tuple(chunk.of(results) for chunk in self._own))
+        receive = {
             peer: [chunk.of(update) for chunk in chunks] for peer, chunks in self._direct.items()
         }
+        self._routes = Routes(send, receive, depth)
         self._received: Messages = {}
 
     def __call__(self, header: Array) -> Exchanges[Array]:
@@ -64,9 +65,7 @@ class Gather:
         waits: list[Callable[[], None]] = []
         for whole, own in self._relayed:
             waits.append(self._transport.all_gather(whole, own))
-        table, self._received = yield from self._headers(
-            header, self._send, self._receive, self._depth, after=waits
-        )
+        table, self._received = yield from self._headers.along_with(header, self._routes, waits)
         return table
 
     def assemble(self, spare: Tensor | None) -> Tensor:
@@ -75,8 +74,10 @@ class Gather:
         update = self._update if spare is None or has_arrived else spare
         for chunk in self._own:
             chunk.of(update).copy_(chunk.of(self._results))
+        if self._received is self._routes.receive and update is self._update:
+            return update
         for peer, chunks in self._direct.items():
-            pairs = zip(self._received[peer], self._receive[peer], strict=True)
+            pairs = zip(self._received[peer], self._routes.receive[peer], strict=True)
             for chunk, (values, buffer) in zip(chunks, pairs, strict=True):
                 if values is not buffer or update is not self._update:
                     chunk.of(update).copy_(values)

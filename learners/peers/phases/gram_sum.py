@@ -15,10 +15,11 @@ The stripes are added in their order, so the sum does not depend on who aggregat
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Mapping, Sequence
+from functools import reduce
 from itertools import product
 
+import google_crc32c
 import numpy as np
 
 from learners.peers.agreement import Mailbox
@@ -61,8 +62,11 @@ class GramSum:
         self._sent = [index for index, owners in stripes.items() if owners[0] == rank]
         self._checked = [index for index, owners in stripes.items() if rank in owners[1:]]
         self._replicas = max(map(len, stripes.values()))
-        self._lower = np.tri(gradients, dtype=bool)
-        self._piece = math.ceil(self._lower.sum() / len(aggregators))  # its length
+        self._lower = np.flatnonzero(np.tri(gradients))  # its places in a matrix
+        places = np.zeros((gradients, gradients), int)
+        places.flat[self._lower] = np.arange(len(self._lower))
+        self._symmetric = np.maximum(places, places.T)  # those of a matrix in its triangle
+        self._piece = math.ceil(len(self._lower) / len(aggregators))  # its length
         self._triangle = self._piece * len(aggregators)  # the same, with padding
         # Each aggregator sums the piece with its own place, and those before it.
         self._summed = np.subtract.outer(np.arange(len(aggregators)), np.arange(self._replicas))
@@ -75,20 +79,20 @@ class GramSum:
         self._own = {index: self._packed(matrix) for index, matrix in own.items()}
         outgoing = np.concatenate([[], *(self._own[index] for index in self._sent)])[self._order]
         arrived, _ = yield from self._mailboxes[0](outgoing, *self._triangle_routes)
-        self._windows = arrived[self._windows_at[:, None] + np.arange(self._window)]  # by stripe
+        self._windows = arrived.take(self._windows_at)  # by stripe
         self._announced = {index: self._own[index] for index in self._sent}
         for index, first in zip(self._checked, self._triangles_at, strict=True):
             self._announced[index] = arrived[first : first + self._triangle]
         self._refused = {i for i in self._checked if not self._is_close(i, own[i].diagonal())}
         with np.errstate(invalid="ignore", over="ignore"):  # a sender may announce anything
-            sums = np.add.accumulate(self._windows)[-1].reshape(self._replicas, -1)
+            sums = reduce(np.add, self._windows).reshape(self._replicas, -1)
 
         self._vouched = [_checksums(self._windows_of(self._announced[i])) for i in self._checked]
         outgoing = np.zeros((len(self._aggregators) + 1, self._piece + len(self._checked)))
         outgoing[:, : len(sums[0])] = sums[0]
         outgoing[:-1, self._piece :] = np.transpose(self._vouched)
         arrived, _ = yield from self._mailboxes[1](outgoing.ravel(), *self._sum_routes)
-        self._pieces = arrived[self._sums_at[:, None] + np.arange(self._piece)]
+        self._pieces = arrived.take(self._sums_at)
         self._expected_pieces = self._pieces.copy()
         if self._rank in self._places:
             self._expected_pieces[self._summed[self._places[self._rank]]] = sums
@@ -161,7 +165,7 @@ class GramSum:
             starts[index] = received
             received += size
             sizes[self._stripes[index][0]] += size
-        self._windows_at = np.array([starts[index] for index in self._stripes])
+        self._windows_at = np.add.outer([starts[i] for i in self._stripes], np.arange(self._window))
         self._triangles_at = [starts[index] + self._window for index in self._checked]
         self._triangle_routes = spans, sizes
 
@@ -184,7 +188,7 @@ class GramSum:
             for peer in self._ranks
         ]
         starts = np.cumsum([0, *sizes])
-        self._sums_at = starts[[*self._aggregators]]
+        self._sums_at = np.add.outer(starts[[*self._aggregators]], np.arange(self._piece))
         self._checksums_of = [position for positions in checked_by for position in positions]
         self._checksums_from = np.repeat(self._ranks, [*map(len, checked_by)])
         self._checksums_at = [
@@ -203,15 +207,13 @@ class GramSum:
 
     def _packed(self, matrix: Array) -> Array:
         """A gradient that is not finite gets zeros. Its aggregators report it as unusable."""
-        values = matrix[self._lower]
         triangle = np.zeros(self._triangle)
-        triangle[: len(values)] = np.where(np.isfinite(values), values, 0.0)
+        triangle[: len(self._lower)] = matrix.take(self._lower)
+        triangle[~np.isfinite(triangle)] = 0.0
         return triangle
 
     def _unpacked(self, pieces: Array) -> Array:
-        gram = np.zeros(self._lower.shape)
-        gram[self._lower] = pieces.ravel()[: np.count_nonzero(self._lower)]
-        return np.where(self._lower, gram, gram.T)
+        return pieces.take(self._symmetric)
 
     def _is_close(self, index: int, squares: Array) -> bool:
         announced, own = self._announced[index], self._own[index]
@@ -223,7 +225,7 @@ class GramSum:
 
 
 def _checksums(rows: Array) -> Array:
-    return np.array([*map(zlib.crc32, rows)], np.float64)
+    return np.array([*map(google_crc32c.value, rows)], np.float64)
 
 
 def _digest(versions: Sequence[Array]) -> str:

@@ -8,7 +8,6 @@ Losses and norms are those of the gradients that the rank sends. *Shares* are su
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -37,13 +36,13 @@ class HeaderFormat:
 
     def __init__(self, inputs: Sequence[Contribution], shares: int) -> None:
         self._senders = np.array([gradient.ranks[0] for gradient in inputs], int)
-        counts = Counter[int]()
-        slots = []
-        for gradient in inputs:
-            slots.append(counts[gradient.ranks[0]])
-            counts[gradient.ranks[0]] += 1
-        most = max(counts.values(), default=0)
-        self._losses = FIRST_LOSS + np.array(slots, int)
+        order = np.argsort(self._senders, kind="stable")
+        slots = np.empty_like(order)  # the place of each gradient among those of its sender
+        slots[order] = np.arange(len(order)) - self._senders[order].searchsorted(
+            self._senders[order]
+        )
+        most = 1 + int(slots.max(initial=0))
+        self._losses = FIRST_LOSS + slots
         self._squares = self._losses + most
         self._shares = slice(FIRST_LOSS + 2 * most, FIRST_LOSS + 2 * most + shares)
         self._words = math.ceil(len(inputs) / WORD_BITS)

@@ -88,6 +88,8 @@ class Dealer:
                 ranks[name] = min(load, key=load.__getitem__)
                 load[ranks[name]] += 1
             inputs.append(Contribution(name, part, (ranks[name],)))
+        if not self.mean:  # each learner keeps its place, and the ranks reuse their routes
+            inputs.sort(key=lambda gradient: actor_index(gradient.name))
         if retried and not self.recompute:
             left_out |= self._died - {gradient.name for gradient in inputs}
         return inputs, sorted(left_out)

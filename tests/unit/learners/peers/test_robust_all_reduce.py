@@ -13,15 +13,17 @@ from learners.peers.direct import DirectAllReduce
 from learners.peers.in_process import InProcessTransport
 from learners.peers.phases.confirmation import LINE, UpdateChecksum
 from learners.peers.phases.momentum import Momentum
-from learners.reducers import NearestNeighbourMixing, TrimmedMean, tensors
+from learners.reducers import NearestNeighbourMixing, TrimmedMean
 from learners.reducers.mixing import reduce_tolerance
+from learners.reducers.pairwise import precise_gram
 from learners.reducers.tolerance import with_tolerance
+from learners.runtime import devices
 from workflow.averaging.blocks import Block, Contribution, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.averaging.traits import RuleTraits
 from workflow.training.planners.disputes import disputing_pairs
 
-RANKS, SIZE = 7, 3001
+RANKS, SIZE = 7, 4501
 FAULTY = 2
 RULES = {name: getattr(reducers, name) for name in reducers.NAMES[1:]}
 
@@ -32,12 +34,12 @@ def mixing(f):
 
 @pytest.fixture(autouse=True)
 def small_buckets(monkeypatch):
-    monkeypatch.setattr(chunks, "BUCKET", 1024)
+    monkeypatch.setattr(chunks, "BUCKET", 1600)
 
 
 @pytest.fixture(params=["CPU", "GPU"])
 def operations(request, monkeypatch):
-    monkeypatch.setattr(tensors, "is_on_host", lambda values: request.param == "CPU")
+    monkeypatch.setattr(devices, "is_on_host", lambda values: request.param == "CPU")
 
 
 def gradients(case, seed=0, count=RANKS):
@@ -146,6 +148,15 @@ def test_mixing_and_sorting_follow_their_definitions(case, f):
         assert_close(reducers.MeanAroundMedian(max_byzantine=f)(rows), around)
 
 
+@pytest.mark.usefixtures("operations")
+@pytest.mark.parametrize("count", [1, 3, 11, 40, 129])
+@pytest.mark.parametrize("size", [1, 700])
+def test_the_inner_products_are_numpys(count, size):
+    rows = np.random.default_rng(0).standard_normal((count, size), np.float32)
+    exact = rows.astype(float)
+    np.testing.assert_allclose(precise_gram(rows), exact @ exact.T, atol=1e-11)
+
+
 @pytest.mark.parametrize("name", ["median", "trimmed_mean", "mixed_trimmed_mean", "bulyan"])
 def test_fewer_aggregators_change_no_bit(name):
     rows = gradients("plane")
@@ -251,7 +262,7 @@ def test_another_processors_rounding_of_a_result_is_accepted_by_all(name):
 
 
 def test_the_checksum_of_a_gpu_shows_reordered_lines_and_differs_between_groups(monkeypatch):
-    monkeypatch.setattr(tensors, "is_on_host", lambda values: False)
+    monkeypatch.setattr(devices, "is_on_host", lambda values: False)
     values = torch.randn(3 * LINE + 5, generator=torch.Generator().manual_seed(0))
     checksum, other = (UpdateChecksum(key, len(values), values.device) for key in (b"a", b"b"))
     lines = [values[LINE : 2 * LINE], values[:LINE], values[2 * LINE :]]
