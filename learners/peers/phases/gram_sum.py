@@ -123,7 +123,7 @@ class GramSum:
             known = [self._pieces[place], self._expected_pieces[place]]
             versions[Claim(ClaimKind.GRAM_SUM, (aggregator,))] = known
         versions |= self._versions_of_checksums()
-        return {claim: _digest(known) for claim, known in versions.items()}
+        return {claim: _digest(known, self._rank) for claim, known in versions.items()}
 
     def _versions_of_checksums(self) -> dict[Claim, list[Array]]:
         """Return those that each aggregator has sent to each, and what this rank expected."""
@@ -228,7 +228,8 @@ def _checksums(rows: Array) -> Array:
     return np.array([*map(google_crc32c.value, rows)], np.float64)
 
 
-def _digest(versions: Sequence[Array]) -> str:
-    """Equal versions count once, so that only a rank that has seen a difference stands out."""
-    distinct = {values.tobytes(): values for values in versions}.values()
-    return digest_of({str(i): values for i, values in enumerate(distinct)}) if versions else ""
+def _digest(versions: Sequence[Array], rank: int) -> str:
+    """A rank that has seen two versions differs from all others, even if they saw the same two."""
+    if len({values.tobytes() for values in versions}) > 1:
+        return digest_of({}, label=f"rank {rank} has seen several")
+    return digest_of({"values": versions[0]}) if versions else ""
