@@ -152,8 +152,9 @@ class RuleAggregator:
 
         for owners, square in zip(squares, _read([*squares.values()]), strict=True):
             usual = np.median(self._squares[owners][[*task.used]])
-            self.scales[owners] = math.sqrt(max(square, usual if usual < math.inf else 0.0))
-            if not math.isfinite(square):
+            self.scales[owners] = math.sqrt(max(filter(math.isfinite, (square, usual, 0.0))))
+            chunks = (chunk for stripe in self._stripes[owners] for chunk in stripe.chunks)
+            if not (math.isfinite(square) or all(is_finite(c.of(task.results)) for c in chunks)):
                 why = f"rule: {task.rule} returned non-finite values"
                 findings[owners] = findings[owners]._replace(failure=why)
         if not products:
@@ -167,11 +168,11 @@ class RuleAggregator:
         return frozenset(i for i in suspects if not all(is_finite(rows[i]) for rows in own))
 
     def _reduce(self, task: Task, owners: Owners, products: list[Tensor]) -> Tensor:
-        """Write the results of some chunks, and return their squared norm."""
+        """Write the results of some chunks, and return their squared norm, which may overflow."""
         squares = self._squares[owners][[*task.used]]
         fits = ((squares == 0) | ((squares > SMALL) & (squares < LARGE))).all()
         dtype = torch.float32 if fits else torch.float64
-        norms = []
+        parts = []
         for chunks, all_rows in self._stripes[owners]:
             rows = _selected(all_rows, task.used)
             targets = [chunk.of(task.results) for chunk in chunks]
@@ -179,11 +180,12 @@ class RuleAggregator:
             put_update(task.rule, rows, update, buffers=task.buffers_in(chunks[-1]))
             if len(chunks) > 1:
                 torch._foreach_copy_(targets, update.split_with_sizes([*map(len, targets)]))
-            norms.append(torch.linalg.vector_norm(update, dtype=torch.float64))
+            values = update.to(dtype)
+            parts.append((values @ values).double())
             if self._rank == owners[0]:
                 measure = _products_with if self._with_grams else _all_products
                 products.append(measure(update, rows, dtype))
-        return torch.stack(norms).square().sum()
+        return torch.stack(parts).sum()
 
 
 @contextmanager

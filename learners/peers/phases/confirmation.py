@@ -66,7 +66,7 @@ def refused_results(
     refused = set()
     for owners, chunks in checked.items():
         own, published = ([chunk.of(flat) for chunk in chunks] for flat in (results, update))
-        if devices.is_on_host(update) and all(map(torch.equal, own, published)):
+        if devices.is_on_host(update) and all(map(np.array_equal, own, published)):
             continue
         difference = torch.cat(own) - torch.cat(published)
         distance = float(torch.linalg.vector_norm(difference, dtype=torch.float64))
