@@ -44,6 +44,7 @@ from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
 from workflow.types import Batch
 
 RANKS = (8, 64, 512)
+ROBUST_DRIVER_RANKS = 64  # two cores cannot simulate the batches of many more under a robust rule
 STEPS = 20  # fewer than `MEASURE_EVERY`, so that only the group's first is checked
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=math.inf)  # the peers state no norm
 
@@ -284,7 +285,8 @@ def _rows_for(
     own_ms = host_ms(ranks)
     least_ms = coordination_ms(ranks, quick=quick)
     robust = robust_step.count(ranks, robust_step.VALUES // (100 if quick else 1))
-    robust_least_ms = 0.0 if quick else coordination_ms(ranks, quick=quick, robust=True)
+    is_measured = ranks <= ROBUST_DRIVER_RANKS and not quick
+    robust_least_ms = coordination_ms(ranks, quick=quick, robust=True) if is_measured else 0.0
     figures = robust._asdict()
     figures["direct_bytes"] = sum(sent for sent, _ in figures.pop("direct"))
     rows = [
@@ -293,7 +295,7 @@ def _rows_for(
         row(f"{TENSORS} tensors, {ranks} ranks: host's work", "ms", own_ms),
         *(row(f"robust rule, {ranks} ranks: {key}", "", n) for key, n in figures.items()),
     ]
-    if not quick:
+    if is_measured:
         rows.append(row(f"robust rule, {ranks} GPUs: driver or ingest", "ms", robust_least_ms))
     for compute_ms in (100, 30):
         ours, ddp = estimate(counts, ranks, compute_ms, own_ms)
@@ -302,8 +304,9 @@ def _rows_for(
             "learners alone": ours,
             "the mean": max(ours, least_ms),
             "robust rule, learners alone": with_rule,
-            "robust rule": max(with_rule, robust_least_ms),
         }
+        if is_measured:
+            steps_ms["robust rule"] = max(with_rule, robust_least_ms)
         for phase, optimizer_ms in of_soap.items():
             steps_ms[f"Soap {phase}"] = max(ours - OPTIMIZER_MS + optimizer_ms, least_ms)
         case = f"model: {ranks} GPUs, passes of {compute_ms} ms"
