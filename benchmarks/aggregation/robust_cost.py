@@ -70,10 +70,8 @@ def config(learners: int, reducer: dict[str, Any]) -> dict[str, Any]:
 
 
 def _held_bytes(reduction: DirectAllReduce) -> int:
-    """Only a rule that is divided by inner products, or not at all, needs its rows at once."""
     scatter = reduction._scatter
-    is_copied = scatter.copies or not reduction._traits.by_column
-    return sum(rows.nbytes for rows in scatter._inbox.values()) if is_copied else 0
+    return sum(rows.nbytes for rows in scatter._inbox.values()) if scatter.copies else 0
 
 
 def measure(learners: int, reducer: dict[str, Any]) -> Cost:

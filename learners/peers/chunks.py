@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from learners.reducers.angles import mirrored
 from learners.reducers.means import mean_and_gram
-from learners.reducers.pairwise import mirrored
 from learners.reducers.reducer import all_finite
 from learners.reducers.rules import Mean, apply_rule, protected, takes_blocks
 from learners.reducers.tensors import Rows, column_blocks, inner_products
@@ -37,6 +37,10 @@ class Chunk:
 
     def of(self, flat: Tensor) -> Tensor:
         return flat[self.first : self.last]
+
+    def values_from(self, position: int) -> int:
+        """Return how many of its values are at or after a position of the flat gradient."""
+        return max(0, self.last - max(self.first, position))
 
 
 class Stripe(NamedTuple):

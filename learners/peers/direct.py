@@ -130,7 +130,8 @@ class DirectAllReduce(Reduction):
         for chunk in (chunk for chunks in buckets for chunk in chunks):
             self._chunks[chunk.owners].append(chunk)
         # A sender could change its shared memory between two passes over a chunk.
-        copies = self._traced or self._sums_grams or transport.group.collective
+        needs_matrix = not (self._traits.by_column or self._is_exact())
+        copies = self._traced or needs_matrix or transport.group.collective
         self._scatter = Scatter(transport, buckets, copies=copies)
         self._gather = Gather(
             transport,
@@ -153,8 +154,7 @@ class DirectAllReduce(Reduction):
 
     def _buffers_in(self, chunk: Chunk) -> int:
         """Return how many of a chunk's last values are changes of buffers."""
-        first_buffer = self._size - self._buffers
-        return max(0, chunk.last - max(chunk.first, first_buffer))
+        return chunk.values_from(self._size - self._buffers)
 
     def step(self, step: int, compute: Compute, report: StepReport) -> Exchanges[Tensor | None]:
         mine = self._buffers_for(self._block.steps[step], self._transport, self._size)

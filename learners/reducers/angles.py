@@ -28,8 +28,13 @@ def gram_matrix(vectors: Array | Sequence[Array]) -> Array:
 def symmetrise(half: Array, vectors: Array | Sequence[Array]) -> Array:
     """Complete a lower-triangular float32 Gram matrix; recompute in float64 if out of range."""
     if all(SMALL < square < LARGE for square in half.diagonal().tolist()):
-        return np.where(_lower_triangle(len(half)), half, half.T)
+        return mirrored(half)
     return _in_blocks(vectors)
+
+
+def mirrored(lower: Array) -> Array:
+    """Return the symmetric matrix with this lower triangle."""
+    return np.where(_lower_triangle(len(lower)), lower, lower.T)
 
 
 @lru_cache(maxsize=8)

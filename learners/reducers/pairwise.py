@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from learners.reducers.angles import mirrored
 from workflow.errors import DataError
 from workflow.types import Array
 
@@ -17,11 +18,6 @@ def precise_gram(gradients: Array) -> Array:
     from learners.reducers import tensors  # imported lazily: PyTorch is slow to load
 
     return mirrored(tensors.inner_products(tensors.from_array(gradients)).numpy())
-
-
-def mirrored(lower: Array) -> Array:
-    """Return the symmetric matrix with this lower triangle."""
-    return np.where(np.tri(len(lower), dtype=bool), lower, lower.T)
 
 
 def distances_from_gram(gram: Array) -> Array:

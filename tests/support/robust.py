@@ -3,7 +3,7 @@
 import numpy as np
 
 from learners.peers.phases.gram_sum import GramSum
-from learners.reducers.pairwise import mirrored
+from learners.reducers.angles import mirrored
 from workflow.state.journal import read_journal, run_file
 
 WIDTH = 40

@@ -14,8 +14,7 @@ from torch import Tensor
 
 from learners.peers.chunks import Chunk, ChunkAggregator, Stripe, is_finite, put_update
 from learners.reducers import tensors
-from learners.reducers.angles import LARGE, SMALL
-from learners.reducers.pairwise import mirrored
+from learners.reducers.angles import LARGE, SMALL, mirrored
 from learners.reducers.tensors import Rows
 from learners.runtime import devices
 from learners.runtime.environment import gpu_products, torch_threads
@@ -59,9 +58,7 @@ class Task(NamedTuple):
 
     def buffers_in(self, chunk: Chunk) -> int | None:
         """See `protect_statistics`."""
-        if self.first_buffer is None:
-            return None
-        return max(0, chunk.last - max(chunk.first, self.first_buffer))
+        return None if self.first_buffer is None else chunk.values_from(self.first_buffer)
 
 
 class Aggregated(NamedTuple):

@@ -77,10 +77,8 @@ class Gather:
         if self._received is self._routes.receive and update is self._update:
             return update
         for peer, chunks in self._direct.items():
-            pairs = zip(self._received[peer], self._routes.receive[peer], strict=True)
-            for chunk, (values, buffer) in zip(chunks, pairs, strict=True):
-                if values is not buffer or update is not self._update:
-                    chunk.of(update).copy_(values)
+            for chunk, values in zip(chunks, self._received[peer], strict=True):
+                chunk.of(update).copy_(values)  # which is free if they have arrived there
         return update
 
 
