@@ -21,7 +21,7 @@ from workflow.config.loader import Config, read_config
 from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs import self_test
-from workflow.jobs.plugin_files import plugin_modules, user_code
+from workflow.jobs.plugin_files import code_to_upload, plugin_modules
 from workflow.utils.install import install_command
 
 WHAT = "check that this machine, or every node of a cluster, can run Billow"
@@ -75,7 +75,8 @@ def _report_as_job(address: str, config: Config | None, folder: Path) -> int:
     for module in plugin_modules(config) if config else ():
         with suppress(ConfigError):  # importing it reveals the local packages that it needs
             plugins.load(f"{module}:__name__", "doctor")
-    line, files = ray_job.entrypoint(words, python="python"), user_code(config) if config else []
+    line = ray_job.entrypoint(words, python="python")
+    files = code_to_upload(config) if config else []
     return follow(ray_job.submit(address, line, config=config, files=files, folder=Path("doctor")))
 
 

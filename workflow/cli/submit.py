@@ -21,7 +21,7 @@ from workflow.jobs.command_checks import check_commands
 from workflow.jobs.gpu_shares import idle_gpus_warning
 from workflow.jobs.job import Job, read_manifest, write_job, write_manifest
 from workflow.jobs.node_use import describe_nodes, idle_nodes_warning, node_uses
-from workflow.jobs.plugin_files import user_code
+from workflow.jobs.plugin_files import code_to_upload
 from workflow.jobs.settings import SlurmSettings, flag, flag_action, load_settings
 from workflow.jobs.submitted_code import record_code
 from workflow.state.journal import run_file
@@ -143,7 +143,7 @@ def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | 
         taken = shlex.quote(f"--out {folder} holds a run. Pass --continue, or choose a new folder.")
         journal = shlex.quote(str(run_file(folder)))
         line = f"if [ -e {journal} ]; then echo {taken}; exit 2; fi; {line}"
-    files = [*user_code(config), *(path.resolve() for path in options.include)]
+    files = [*code_to_upload(config), *(path.resolve() for path in options.include)]
     if options.dry_run:
         print(*(f"# uploads {str(path)!r}" for path in files), line, sep="\n")
         return None

@@ -1,15 +1,14 @@
-"""Find the plug-in modules that a config names, and the user's own code among them."""
+"""Find the plug-in modules that a config names, and the files that a Ray job uploads."""
 
 from __future__ import annotations
 
-import importlib.machinery
 import os
-import site
 import sys
 from pathlib import Path
 
 from workflow.config.loader import Config
-from workflow.state.plugin_code import OWN, references
+from workflow.state.libraries import import_root
+from workflow.state.plugin_code import OWN, references, user_modules
 from workflow.utils.saved_objects import is_saved
 
 
@@ -19,23 +18,21 @@ def plugin_modules(config: Config) -> list[str]:
     return sorted({use.partition(":")[0] for use in uses if not is_saved(use)})
 
 
-def user_code(config: Config) -> list[Path]:
-    """Return the modules and packages that a cluster with the same installation would lack.
-
-    These are the current folder's modules, its packages that have been imported, and plug-ins that
-    are not installed.
-    """
-    installed = (sys.prefix, sys.base_prefix, site.getusersitepackages())
-    named = {module.partition(".")[0] for module in plugin_modules(config)}
-    found = {file for file in Path.cwd().glob("*.py") if file.stem not in OWN}
-    for name in (named | {module.partition(".")[0] for module in sys.modules}) - OWN:
-        spec = getattr(sys.modules.get(name), "__spec__", None)
-        spec = spec or importlib.machinery.PathFinder.find_spec(name, [*sys.path, os.getcwd()])
-        if spec is None:
-            continue
-        places = spec.submodule_search_locations or [spec.origin] * spec.has_location
-        for path in (Path(str(place)) for place in places):
-            own = name in named and not any(map(path.is_relative_to, installed))
-            if own or path.parent == Path.cwd():
-                found.add(path)
+def code_to_upload(config: Config) -> list[Path]:
+    """Return the user's code, with whole packages for the sake of their data files."""
+    found = _in_current_folder()
+    for module, file in user_modules(config.model_dump(mode="json")):
+        root = import_root(module, file)
+        found.add(Path(os.path.abspath(root / file.relative_to(root).parts[0])))
     return sorted(found)
+
+
+def _in_current_folder() -> set[Path]:
+    """Return its modules and its loaded packages, which code may import by a computed name."""
+    found = {file for file in Path.cwd().glob("*.py") if file.stem not in OWN}
+    for name in sys.modules.keys() - OWN:
+        spec = getattr(sys.modules[name], "__dict__", {}).get("__spec__")
+        folders = getattr(spec, "submodule_search_locations", None) or ()
+        if "." not in name and str(Path.cwd() / name) in folders:
+            found.add(Path.cwd() / name)
+    return found

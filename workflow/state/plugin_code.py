@@ -11,7 +11,8 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from importlib.machinery import PathFinder
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,12 @@ def references(value: Any) -> Iterator[str]:
 
 
 def user_files(specs: Any) -> dict[str, Path]:
-    """Return the files, by module, of the user's plug-ins and of what they import.
+    """Return the files of `user_modules` that are recorded, by module."""
+    return dict(islice(user_modules(specs), MAX_FILES))
+
+
+def user_modules(specs: Any) -> Iterator[tuple[str, Path]]:
+    """Yield the user's code: the names and files of the plug-ins, and of what they import.
 
     An editable installation is the user's if it holds a plug-in, and is a library otherwise.
     """
@@ -47,22 +53,22 @@ def user_files(specs: Any) -> dict[str, Path]:
         named += sorted(saved_objects.modules_of(use) - {saved_objects.PACKAGE})
     homes = [*filter(None, map(_file_of, named))]
     waiting = deque(named)
-    found: dict[str, Path] = {}
-    while waiting and len(found) < MAX_FILES:
+    found = set()
+    while waiting:
         name = waiting.popleft()
         if name in found or (file := _file_of(name)) is None:
             continue
         if file in homes or editable_project(file) in (None, *map(editable_project, homes)):
-            found[name] = file
+            found.add(name)
+            yield name, file
             waiting += _imports(name, file)
-    return found
 
 
 def _imports(module: str, file: Path) -> Iterator[str]:
     """Yield a module's packages, and all that it may import, also inside its functions."""
     package = module.split(".")[: None if file.stem == "__init__" else -1]
     yield from (".".join(package[: end + 1]) for end in range(len(package)))
-    with suppress(SyntaxError, ValueError):  # it was edited after its import
+    with suppress(SyntaxError, ValueError):  # it is compiled, or was edited after its import
         for node in ast.walk(ast.parse(file.read_bytes())):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
@@ -83,9 +89,9 @@ def _locate(module: str) -> tuple[str | None, Any]:
 
 
 def _file_of(module: str) -> Path | None:
-    """Return the source of a module, unless it is installed or Billow's."""
+    """Return the file of a module, unless it is installed or Billow's."""
     file = Path(_locate(module)[0] or "")
-    if module.partition(".")[0] in OWN or file.suffix != ".py":
+    if module.partition(".")[0] in OWN or not file.name.endswith((".py", *EXTENSION_SUFFIXES)):
         return None
     return file if not is_installed(module, file) and file.is_file() else None
 
