@@ -11,6 +11,7 @@ from pathlib import Path
 
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
+from workflow.jobs import container_trial
 from workflow.jobs.settings import SlurmSettings
 from workflow.jobs.slurm_commands import command
 from workflow.process import host
@@ -22,19 +23,6 @@ from workflow.process.programs import (
     why_unstartable,
 )
 from workflow.utils.files import nearest_existing
-
-# Runs in the container. Its arguments are the host's PID namespace, and folders.
-TRIAL = """
-import os, sys
-from workflow.process.host import VARIABLE
-if VARIABLE not in os.environ:
-    sys.exit("It must pass on the environment's variables.")
-if os.readlink("/proc/self/ns/pid") != sys.argv[1]:
-    sys.exit("It must share the host's process IDs.")
-for folder in [os.environ[VARIABLE], *sys.argv[2:]]:
-    if not os.path.isdir(folder):
-        sys.exit(f"It must bind the folder {folder}.")
-"""
 
 
 def check_commands(settings: SlurmSettings, config: Config, folder: Path) -> Iterator[str]:
@@ -95,11 +83,18 @@ def _unless_set_up(problem: str, *, may_be: bool) -> str:
 
 
 def _try_container(settings: SlurmSettings, folder: Path) -> Iterator[str]:
-    words = ["/bin/bash", "-c", host.SCRIPT.read_text(), "bash", *settings.container_words]
-    words += [settings.interpreter, "-P", "-c", TRIAL, os.readlink("/proc/self/ns/pid")]
+    """Start the container as the job's script does."""
+    start = ["/bin/bash", "-c", host.SCRIPT.read_text(), "bash", *settings.container_words]
+    # The image may hold an earlier release, which lacks the module.
+    start += [settings.interpreter, "-P", "-c", Path(container_trial.__file__).read_text()]
+    arguments = [os.readlink("/proc/self/ns/pid"), os.getcwd(), str(nearest_existing(folder))]
+    line = container_trial.LINE
+    script = f"trap '' USR1; exec {shlex.join(start)} $$ {shlex.join(arguments)} < <(echo {line})"
     try:
-        command(*words, os.getcwd(), str(nearest_existing(folder)))
+        if line in command("/bin/bash", "-c", script):
+            return
+        reason = "It must pass on standard output"
     except ConfigError as e:
         reason = str(e).splitlines()[-1].rstrip(".")
-        problem = f"--container cannot run Billow with '{settings.interpreter}': {reason}."
-        yield _unless_set_up(problem, may_be=bool(settings.setup))
+    problem = f"--container cannot run Billow with '{settings.interpreter}': {reason}."
+    yield _unless_set_up(problem, may_be=bool(settings.setup))

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -161,3 +162,23 @@ def test_the_command_of_members_is_checked_too():
     assert "'>' is shell syntax" in next(found)
     with pytest.raises(ConfigError, match=r"script 'absent\.sh' was not found"):
         next(found)
+
+
+@pytest.mark.no_forks
+@pytest.mark.parametrize(
+    ("wrapper", "lacks"),
+    [
+        ('echo Welcome; exec "$@"', None),
+        ('exec "$@" </dev/null', "standard input"),
+        ('exec "$@" >/dev/null', "standard output"),
+        pytest.param('"$@"; exit', "signals", marks=pytest.mark.medium),
+    ],
+)
+def test_a_container_must_pass_on_input_output_and_signals(wrapper, lacks):
+    Path("wrapper.sh").write_text(wrapper)
+    settings = {"container": "bash wrapper.sh", "python": sys.executable}
+    if lacks is None:
+        assert not warnings(**settings)
+        return
+    with pytest.raises(ConfigError, match=f"must pass on {lacks}"):
+        warnings(**settings)
