@@ -55,7 +55,7 @@ ProctrackType=proctrack/linuxproc
 MpiDefault=none
 MailProg=/bin/true
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU_Memory
+SelectTypeParameters=CR_Core_Memory
 DefMemPerCPU=1000
 SlurmdParameters=config_overrides
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
@@ -73,6 +73,11 @@ AVAILABLE = os.geteuid() == 0 and shutil.which("slurmctld", path=PATH)
 needs_slurm = pytest.mark.skipif(
     not (AVAILABLE or os.environ.get("BILLOW_REQUIRE_SLURM")), reason="needs root and Slurm"
 )
+
+
+def slurm_version():
+    printed = subprocess.check_output([shutil.which("slurmctld", path=PATH), "-V"], text=True)
+    return tuple(map(int, printed.split()[-1].split(".")[:2]))
 
 
 def wait_for(condition, every_s=0.05):
@@ -109,9 +114,12 @@ class Site(ExitStack):
             "RAY_USAGE_STATS_REPORT_URL": "disabled",
         }
 
-    def boot(self, gpu_flags=None):
-        """With flags of gres.conf, such as amd_gpu_env, each node has 8 CPUs and 4 fake GPUs."""
-        nodes = WITH_GPUS if gpu_flags else PLAIN
+    def boot(self, gpu_flags=None, *, nodes=None):
+        """With flags of gres.conf, such as amd_gpu_env, each node has 8 CPUs and 4 fake GPUs.
+
+        `nodes` replaces the lines of slurm.conf that describe the compute nodes.
+        """
+        nodes = nodes or (WITH_GPUS if gpu_flags else PLAIN)
         names = {"localhost": "127.0.0.1", **ADDRESSES}
         (self.folder / "home").mkdir()
         for name, text in {
@@ -124,6 +132,7 @@ class Site(ExitStack):
                 for file in GPU_FILES
                 if gpu_flags
             ),
+            "cgroup.conf": "CgroupPlugin=disabled\n" if slurm_version() >= (24, 11) else "",
             "munge.key": os.urandom(64).hex(),
         }.items():
             (self.folder / name).write_text(text)
@@ -195,6 +204,14 @@ class Site(ExitStack):
     def power_off(self, host):
         with suppress(psutil.NoSuchProcess):
             self._inits[host].kill()
+
+    def add_network(self, interface, prefix):
+        """Join the compute nodes by a second link, with the addresses PREFIX.1 and PREFIX.2."""
+        peer = f"peer name {interface} netns {self._inits['n2'].pid}"
+        self._ip("n1", f"link add {interface} type veth {peer}")
+        for number in (1, 2):
+            self._ip(f"n{number}", f"address add {prefix}.{number}/24 dev {interface}")
+            self._ip(f"n{number}", f"link set {interface} up")
 
     def unplug(self, host):
         self._ip("switch", f"link set to-{host} down")
