@@ -18,6 +18,7 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs.job import CONFIG, Job, JobStatus, read_manifest
+from workflow.jobs.query_pace import QueryPace
 from workflow.jobs.slurm import SlurmJob
 from workflow.process.host import in_container
 from workflow.state.journal import run_file
@@ -26,7 +27,7 @@ from workflow.state.scale_request import request_learners
 
 log = logging.getLogger(__name__)
 
-POLL_S, MAX_POLL_S = 1.0, 30.0  # the interval grows, as schedulers serve many users
+POLL_S, MAX_POLL_S = 1.0, 10.0  # for a job's output; `QueryPace` limits the queries of its state
 RETRIES = 10  # consecutive failed queries to tolerate while waiting
 CANCEL_S = 180.0  # time for the last checkpoint
 
@@ -90,7 +91,7 @@ def follow(job: Job) -> int:
         print(sanitise_text(decoder.decode(new)), end="", flush=True)
         return False
 
-    code = _wait(job, until=show).exit_code
+    code = _Follower(job).wait(until=show).exit_code
     return code if code in (0, 2, 130) else 3
 
 
@@ -98,9 +99,10 @@ def watch_job(folder: Path, show: Callable[[], RunStatus], *, once: bool) -> Non
     """Call `show` for each start of a run, waiting while its job is queued or requeued."""
     try:  # `watch` contacts no server that a folder names
         job = SlurmJob.of(read_manifest(folder), folder)
-        active = job is not None and job.status().active
+        follower = None if job is None else _Follower(job)
+        status = None if follower is None else follower.status()
     except ConfigError:  # the folder was copied from its cluster
-        job, active = None, False
+        follower = status = None
 
     def running() -> bool:
         return run_file(folder).exists() and run_status(folder, time.time()).state in (
@@ -108,35 +110,52 @@ def watch_job(folder: Path, show: Callable[[], RunStatus], *, once: bool) -> Non
             "waiting",
         )
 
-    if job is None or not active:
+    if follower is None or status is None or not status.active:
         show()
     elif once:
-        print(_describe(job, job.status()))
+        print(_describe(follower.job, status))
         if run_file(folder).exists():
             show()
     else:
-        while _wait(job, until=running).active and show().over:
+        while follower.wait(until=running).active and show().over:
             pass
 
 
-def _wait(job: Job, *, until: Callable[[], bool]) -> JobStatus:
-    """Print a job's changes of state until it ends or a condition holds."""
-    began, shown, failures = time.monotonic(), "", 0
-    while True:
-        try:
-            status = job.status()
-            done, failures = until() or not status.active, 0
-        except ConfigError as e:
-            if (failures := failures + 1) > RETRIES:
-                raise
-            log.warning("%s", e)
-        else:
-            if status.state != shown:
-                shown = status.state
-                print(_describe(job, status), flush=True)
-            if done:
-                return status
-        time.sleep(min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 60))
+class _Follower:
+    """Follows the state of a job, with few queries."""
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self._pace = QueryPace()
+        self._latest: JobStatus | None = None
+
+    def status(self) -> JobStatus | None:
+        """Query the scheduler if that is due. Return its last answer, or None after a failure."""
+        if self._pace.take_turn(time.monotonic()):
+            self._latest = None
+            self._latest = self.job.status()
+        return self._latest
+
+    def wait(self, *, until: Callable[[], bool]) -> JobStatus:
+        """Print the job's changes of state until it ends or a condition holds."""
+        began, shown, failures = time.monotonic(), "", 0
+        while True:
+            try:
+                status = self.status()
+                holds = until()
+            except ConfigError as e:
+                if (failures := failures + 1) > RETRIES:
+                    raise
+                log.warning("%s", e)
+                status = None
+            if status is not None:
+                failures = 0
+                if status.state != shown:
+                    shown = status.state
+                    print(_describe(self.job, status), flush=True)
+                if holds or not status.active:
+                    return status
+            time.sleep(min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 60))
 
 
 def _describe(job: Job, status: JobStatus) -> str:
@@ -207,7 +226,7 @@ def _cancel(options: argparse.Namespace) -> int:
     if job.status().active:
         job.cancel(now=options.now)
     due = time.monotonic() + CANCEL_S
-    if not _wait(job, until=lambda: time.monotonic() > due).active:
+    if not _Follower(job).wait(until=lambda: time.monotonic() > due).active:
         return 0
     if not options.now and _protects_simulation(options.folder):
         log.warning(

@@ -4,33 +4,74 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.config.ensemble import EnsembleConfig
 from workflow.config.loader import Config
+from workflow.jobs import slurm_options
 from workflow.jobs.settings import SlurmSettings
-from workflow.jobs.slurm_commands import command
+from workflow.jobs.slurm_commands import granted, node_field
+from workflow.jobs.slurm_options import count_gpus
 from workflow.utils import gpus
 
-SRUN_OPTIONS = ("--gpu", "--gres", "--ntasks-per-gpu", "--tres-")  # prefixes of those about GPUs
 BUILT_IN = "producers."  # these compute on the CPU
 
 
-def gpus_per_node(nodes: Sequence[str]) -> int:
-    """Return the number of GPUs that this job has on each of its nodes."""
-    here = len(gpus.listed() or ())
-    if not here or len(nodes) == 1 or "SLURM_GPUS_PER_NODE" in os.environ:
-        return here
-    query = ("--noheader", "--all", "--Node", f"--nodes={','.join(nodes)}", "--format=%G")
-    return min([here, *map(count_gpus, command("sinfo", *query).splitlines())])
+@dataclass(frozen=True, kw_only=True)
+class JobGpus:
+    """The GPUs of a job.
+
+    Attributes:
+        per_node: How many it has on every node.
+        from_slurm: Slurm has granted them, so a step must ask for them. Otherwise it must not.
+        variables: What lists them, if neither Slurm nor the user has done that.
+    """
+
+    per_node: int
+    from_slurm: bool = False
+    variables: dict[str, str] = field(default_factory=dict)
 
 
-def count_gpus(gres: str) -> int:
-    """Count the GPUs in a list of generic resources, such as `gpu:a100:4(S:0-1),nvme:1`."""
-    entries = (entry.split(":") for entry in re.sub(r"\(.*?\)", "", gres).strip().split(","))
-    return sum(int(entry[-1]) for entry in entries if entry[0] == "gpu" and entry[-1].isdecimal())
+def job_gpus(nodes: Sequence[str]) -> JobGpus:
+    """Return what Slurm has granted this job or, where it manages no GPUs, those of this node."""
+    listed = gpus.listed()
+    installed = gpus.installed() if listed is None else {}
+    here = len(listed or gpus.listed(installed) or ())
+    if not here:
+        return JobGpus(per_node=0)
+    if listed and "SLURM_GPUS_PER_NODE" in os.environ:
+        return JobGpus(per_node=here, from_slurm=True)
+    managed = [*map(count_gpus, node_field(nodes, "%G"))]
+    if managed and not any(managed):
+        return JobGpus(per_node=here, variables=installed)
+    if listed is None:  # they are other jobs'
+        return JobGpus(per_node=0)
+    per_node = min([here, *managed, *map(count_gpus, granted("GRES"))])
+    return JobGpus(per_node=per_node, from_slurm=per_node > 0)
+
+
+def cpu_training_warning(config: Config, unlisted_on: Sequence[str], *, has_gpus: bool) -> str:
+    """Return a warning if learners will use the CPUs of GPU nodes, or "".
+
+    Args:
+        config: That of the run.
+        unlisted_on: The training nodes that seem to have GPUs, but list none for the job.
+        has_gpus: The job has GPUs.
+    """
+    if not _gpus_per_actor(config)["learner"] and (has_gpus or unlisted_on):
+        return (
+            "The nodes have GPUs, but the learners use the CPUs, as learners.model.device or "
+            "cluster.gpus says."
+        )
+    if not unlisted_on:
+        return ""
+    return (
+        f"The job cannot use the GPUs of {', '.join(unlisted_on)}, so any learners there use the "
+        f"CPUs. Ask for GPUs with --gpus or, if Slurm does not manage them, export {gpus.CUDA} or "
+        f"{gpus.HIP} in a --setup line. Intel GPUs are not supported."
+    )
 
 
 def simulation_gpus(settings: SlurmSettings, config: Config, *, per_node: int, nodes: int) -> int:
@@ -41,7 +82,7 @@ def simulation_gpus(settings: SlurmSettings, config: Config, *, per_node: int, n
     """
     source, count = config.source, per_node
     if not settings.simulation_nodes:
-        if not _simulation_can_use_gpus(settings, config):
+        if not simulation_can_use_gpus(settings, config):
             return 0
         each = _gpus_per_actor(config)
         needed = sum(each.get(kind, 0) * math.ceil(n / nodes) for kind, n in config.nodes.items())
@@ -56,11 +97,6 @@ def members_per_node(ensemble: EnsembleConfig, nodes: int) -> int:
     return math.ceil(min(ensemble.concurrency, ensemble.size) / nodes)
 
 
-def chosen_by_user(settings: SlurmSettings) -> bool:
-    """Return whether `--simulation-option` says which GPUs the simulation gets."""
-    return any(option.startswith(SRUN_OPTIONS) for option in settings.simulation_option)
-
-
 def idle_gpus_warning(settings: SlurmSettings, config: Config) -> str:
     """Return a warning if a job would leave GPUs of its training nodes unused, or ""."""
     nodes = settings.nodes - settings.simulation_nodes
@@ -69,7 +105,7 @@ def idle_gpus_warning(settings: SlurmSettings, config: Config) -> str:
     used = math.ceil(sum(each.get(kind, 0) * count for kind, count in config.nodes.items()))
     if used >= per_node * nodes:
         return ""
-    shared = not settings.simulation_nodes and _simulation_can_use_gpus(settings, config)
+    shared = not settings.simulation_nodes and simulation_can_use_gpus(settings, config)
     unless = "Unless the simulation needs the others, set" if shared else "Set"
     stages = config.learners.stages.count if config.learners.stages else 1
     return (
@@ -80,15 +116,14 @@ def idle_gpus_warning(settings: SlurmSettings, config: Config) -> str:
 
 def _requested_per_node(settings: SlurmSettings) -> int:
     """Return the GPUs per node that `--gpus` or an sbatch option asks for, or 0."""
-    options = dict(option.partition("=")[::2] for option in settings.option)
-    named = settings.gpus or options.get("--gpus-per-node")
-    if named:
-        return count_gpus(f"gpu:{named}")
-    in_total = count_gpus(f"gpu:{options.get('--gpus')}")
-    return count_gpus(options.get("--gres", "")) or in_total // settings.nodes
+    if settings.gpus:
+        return count_gpus(f"gpu:{settings.gpus}")
+    tasks = slurm_options.number(settings.option, "--ntasks-per-node") or 1
+    return slurm_options.gpus_per_node(settings.option, nodes=settings.nodes, tasks=tasks) or 0
 
 
-def _simulation_can_use_gpus(settings: SlurmSettings, config: Config) -> bool:
+def simulation_can_use_gpus(settings: SlurmSettings, config: Config) -> bool:
+    """Return whether the job runs a simulation of the user's."""
     source = config.source
     own = source.producer is not None and not source.producer["use"].startswith(BUILT_IN)
     return bool(own or settings.simulation or (source.ensemble and source.ensemble.command))

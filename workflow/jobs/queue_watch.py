@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from dataclasses import dataclass, replace
@@ -10,13 +9,12 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 from workflow.jobs.job import MANIFEST, JobStatus, read_manifest
-from workflow.jobs.slurm import SlurmJob
+from workflow.jobs.query_pace import QueryPace
+from workflow.jobs.slurm import SlurmJob, statuses
 from workflow.state.journal import run_file
 from workflow.state.liveness import RunStatus
 from workflow.utils.commands import billow_command
 
-EVERY_S = 10.0  # between two queries for one job, as a scheduler serves many users
-PAUSE_S = 0.2  # between any two queries
 IN_QUEUE = ("PENDING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT")
 
 
@@ -25,18 +23,23 @@ class _Watched:
     """One submission of a run. Times of files are 0 if they do not exist."""
 
     job: SlurmJob
+    folder: Path
     submitted_at: float  # the time of its manifest
     status: JobStatus | None = None
     problem: str = ""  # why Slurm has not answered
-    due_at: float = 0.0  # by the monotonic clock
     waited_at: float | None = None  # the time of the journal while the job was last queued
+
+    @property
+    def may_change(self) -> bool:
+        return self.status is None or self.status.active
 
 
 class QueueWatch:
-    """Queries the jobs whose runs are asked for, one at a time."""
+    """Queries the jobs whose runs are asked for, all at once and in the background."""
 
     def __init__(self) -> None:
         self._watched: dict[Path, _Watched] = {}
+        self._pace = QueryPace()
         self._querying = threading.Lock()
 
     def __call__(self, folder: Path, run: RunStatus) -> RunStatus:
@@ -47,9 +50,11 @@ class QueueWatch:
         watched = self._submission(folder)
         if watched is None or (run.word == "ended" and written_at > watched.submitted_at):
             return run
-        if time.monotonic() >= watched.due_at:
-            watched.due_at = math.inf
-            threading.Thread(target=self._query, args=(watched,), daemon=True).start()
+        if watched.may_change and self._querying.acquire(blocking=False):
+            if self._pace.take_turn(time.monotonic()):
+                threading.Thread(target=self._query, daemon=True).start()
+            else:
+                self._querying.release()
         return _status(folder, run, watched, written_at)
 
     def _submission(self, folder: Path) -> _Watched | None:
@@ -62,18 +67,29 @@ class QueueWatch:
                 return None
             if job is None:
                 return None
-            self._watched[folder] = _Watched(job, submitted_at)
+            self._watched[folder] = _Watched(job, folder, submitted_at)
         return self._watched[folder]
 
-    def _query(self, watched: _Watched) -> None:
-        with self._querying:
-            try:
-                watched.status, watched.problem = watched.job.status(), ""
-            except ConfigError as e:  # Slurm is busy, or the folder was copied from its cluster
-                watched.problem = str(e)
-            if watched.status is None or watched.status.active:
-                watched.due_at = time.monotonic() + EVERY_S
-            time.sleep(PAUSE_S)
+    def _query(self) -> None:
+        try:
+            open_jobs = [watched for watched in [*self._watched.values()] if watched.may_change]
+            for cluster in {watched.job.cluster for watched in open_jobs}:
+                _update([watched for watched in open_jobs if watched.job.cluster == cluster])
+        finally:
+            self._querying.release()
+
+
+def _update(of_cluster: list[_Watched]) -> None:
+    try:
+        answers = statuses([watched.job for watched in of_cluster])
+    except ConfigError as e:  # Slurm is busy, or the folders were copied from their cluster
+        for watched in of_cluster:
+            watched.problem = str(e)
+        return
+    for watched, status in zip(of_cluster, answers, strict=True):
+        if status.state in IN_QUEUE:
+            watched.waited_at = _modified_at(run_file(watched.folder))
+        watched.status, watched.problem = status, ""
 
 
 def _status(folder: Path, run: RunStatus, watched: _Watched, written_at: float) -> RunStatus:
@@ -84,7 +100,8 @@ def _status(folder: Path, run: RunStatus, watched: _Watched, written_at: float) 
     has_begun = written_at > watched.submitted_at
     text = f"{name} is {job.state} {job.detail}".rstrip()
     if job.state in IN_QUEUE:
-        watched.waited_at = written_at
+        if written_at != watched.waited_at:  # the job has run since Slurm's answer
+            return run
         return RunStatus(state="requeued" if has_begun else "queued", why=text, over=False)
     if job.active and (not has_begun or written_at == watched.waited_at):
         return RunStatus(state="running", why=f"starting; {text}", over=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -10,18 +11,28 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, Field, ValidationError, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    Field,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 
 from workflow.config.loader import Config
 from workflow.config.section import ConfigSection, Count, CountOrZero, Text
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
+from workflow.jobs import slurm_options
 from workflow.plugins import explain, show, suggest_name
 from workflow.runtime.placement import SHARED, SIMULATION
 
 WARNING_S = 120
 TIME = re.compile(r"(?:(\d+)-)?(\d+(?::\d+){0,2})")
 RESERVED = ("--nodes", "--time", "--output", "--error", "--signal", "--array", "--wrap", "--wait")
+RESERVED_IN_STEPS = ("--relative", "--het-group")
+COUNTS = ("--nodes", "--ntasks", "--ntasks-per-node", "--ntasks-per-gpu", "--threads-per-core")
 
 
 def _one_line(text: str) -> str:
@@ -89,12 +100,15 @@ class SlurmSettings(ConfigSection):
         False, description="stop --simulation when the training is over (default: let it finish)"
     )
 
-    @field_validator("option")
+    @field_validator("option", "simulation_option")
     @classmethod
-    def _not_reserved(cls, options: list[str]) -> list[str]:
-        for option in options:
-            if (name := option.partition("=")[0]) in RESERVED:
+    def _usable(cls, options: list[str], info: ValidationInfo) -> list[str]:
+        reserved = RESERVED if info.field_name == "option" else RESERVED_IN_STEPS
+        for name in slurm_options.values(options):
+            if name in reserved:
                 raise ValueError(f"{name} would conflict with the job that Billow sets up")
+            if name in COUNTS:
+                slurm_options.number(options, name)
         return options
 
     @model_validator(mode="after")
@@ -107,14 +121,51 @@ class SlurmSettings(ConfigSection):
             raise ValueError("--simulation-tasks needs --simulation")
         if self.stop_simulation and not self.simulation:
             raise ValueError("--stop-simulation needs --simulation")
-        if self.tasks < self.simulation_nodes:
-            raise ValueError("--simulation-tasks must be at least --simulation-nodes")
+        if self.simulation:
+            self._check_ranks()
         for name in ("simulation", "container"):
             try:
                 shlex.split(getattr(self, name) or "")
             except ValueError as e:
                 raise ValueError(f"{flag(name)} cannot be split into words: {e}") from e
         return self
+
+    def _check_ranks(self) -> None:
+        """Raise ValueError unless the flags and the srun options describe one layout."""
+        for name, option in (("simulation_tasks", "--ntasks"), ("simulation_nodes", "--nodes")):
+            ours, theirs = getattr(self, name), self._asked(option)
+            if ours and theirs and ours != theirs:
+                raise ValueError(f"{flag(name)} is {ours}, but srun's {option} is {theirs}")
+        nodes = self._rank_nodes
+        if self.tasks < nodes:
+            raise ValueError("--simulation-tasks must be at least --simulation-nodes")
+        if nodes > self.nodes:
+            raise ValueError(f"the simulation needs {nodes} nodes, but --nodes is {self.nodes}")
+        per_node = self._asked("--ntasks-per-node")
+        if per_node and self.tasks > per_node * nodes:
+            raise ValueError(
+                f"{self.tasks} ranks do not fit on {nodes} node(s) with ntasks-per-node={per_node}"
+            )
+        if self._asked("--ntasks-per-gpu") and not self._stated_tasks:
+            raise ValueError("the srun option ntasks-per-gpu needs --simulation-tasks")
+
+    def _asked(self, name: str) -> int | None:
+        """Return a count among the simulation's srun options."""
+        return slurm_options.number(self.simulation_option, name)
+
+    @property
+    def _stated_tasks(self) -> int | None:
+        return self.simulation_tasks or self._asked("--ntasks")
+
+    @property
+    def _rank_nodes(self) -> int:
+        """The number of nodes of an external simulation."""
+        if stated := self.simulation_nodes or self._asked("--nodes"):
+            return stated
+        tasks, per_node = self._stated_tasks, self._asked("--ntasks-per-node")
+        if per_node is None:
+            return min(tasks or 1, self.nodes)
+        return math.ceil(tasks / per_node) if tasks else self.nodes
 
     @property
     def container_words(self) -> list[str]:
@@ -135,7 +186,12 @@ class SlurmSettings(ConfigSection):
     @property
     def tasks(self) -> int:
         """The number of processes of an external simulation."""
-        return self.simulation_tasks or max(1, self.simulation_nodes)
+        return self._stated_tasks or self._rank_nodes * (self._asked("--ntasks-per-node") or 1)
+
+    @property
+    def member_tasks(self) -> int:
+        """The number of processes of each member of an ensemble."""
+        return self._asked("--ntasks") or self._asked("--ntasks-per-node") or 1
 
     @property
     def warning_s(self) -> int:
@@ -150,12 +206,19 @@ class SlurmSettings(ConfigSection):
                 raise ConfigError("--simulation needs a config whose source.contact is its output.")
             if source.stream.engine != "sst" and not source.follow:
                 raise ConfigError("--simulation writes files here, so set source.follow=true.")
-            return self.simulation_nodes or min(self.tasks, self.nodes)
+            return self._rank_nodes
         if source.contact is not None or (source.ensemble and source.ensemble.files):
             if self.simulation_nodes:
                 raise ConfigError("--simulation-nodes needs --simulation, as the config has none.")
             return 0
+        if source.producer is not None and self.member_tasks > 1:
+            raise ConfigError("source.producer has no MPI ranks. Remove srun's option for tasks.")
         if source.ensemble is not None or source.producer is None:
+            if self._asked("--nodes") not in (None, 1):
+                raise ConfigError(
+                    "Billow puts each member on one node. For larger members, remove the srun "
+                    "option `nodes`, and set source.ensemble.launcher."
+                )
             return self.simulation_nodes or self.nodes
         hosts = int(source.producer.get("hosts", 1))
         if hosts > self.nodes or self.simulation_nodes not in (0, hosts):

@@ -24,11 +24,12 @@ from typing import NoReturn
 
 from workflow.errors import ConfigError
 from workflow.jobs.slurm_commands import allocated_nodes
+from workflow.jobs.slurm_options import merge, name_of, values
 from workflow.process.host import on_host
 from workflow.utils import gpus
 
 COMMAND = (sys.executable, "-P", "-m", "workflow.jobs.slots")
-UNCHANGED = -1  # for GPUS: the user's srun options choose them
+UNCHANGED = -1  # for GPUS: the job has none
 CONTAINER = "BILLOW_CONTAINER"  # a variable that passes `--container` to `launch`
 POLL_S = 0.2
 RESPOND_S = 20.0  # for a node to run a command
@@ -47,7 +48,7 @@ def launch(
                 lock.set_inheritable(True)
                 container = shlex.split(os.environ.get(CONTAINER, ""))
                 place = entering(str(slot), slots, count, container=container)
-                _become([*_srun(node), *shlex.split(options), *place, *words])
+                _become([*_whole_node_srun(node, shlex.split(options)), *place, *words])
             lock.close()
             nodes.remove(node)
         if nodes and not logged:
@@ -71,22 +72,49 @@ def entering(slot: str, slots: int, count: int, *, container: Sequence[str]) -> 
 
 
 def share(slot: str, slots: int, count: int) -> str:
-    """Return a shell line that takes a share of the first `count` GPUs, and a slot's CPUs."""
-    index = int(os.environ["SLURM_LOCALID"] if slot == "rank" else slot)
+    """Return a shell line that takes a share of the first `count` GPUs, and of a slot's CPUs.
+
+    If the node has fewer GPUs, they count several times.
+    """
+    rank = int(os.environ.get("SLURM_LOCALID", "0"))
+
+    def part(ids: Sequence[str]) -> list[str]:
+        if slot == "rank":
+            return gpus.share(ids, rank, slots)
+        ranks = int(os.environ.get("SLURM_NTASKS", "1"))  # of this member
+        return gpus.share(gpus.share(ids, int(slot), slots), rank, ranks)
+
     commands = []
     if slot != "rank":
-        cpus = [str(cpu) for cpu in sorted(os.sched_getaffinity(0), key=_core_of)]
-        commands.append(f"taskset -pc {','.join(gpus.share(cpus, index, slots))} $$ >/dev/null")
+        commands.append(f"taskset -pc {','.join(part(_usable_cpus()))} $$ >/dev/null")
     if count != UNCHANGED:
-        mine = gpus.share((gpus.listed() or [])[:count], index, slots)
+        first = itertools.islice(itertools.cycle(gpus.listed() or []), count)
+        mine = [*dict.fromkeys(part([*first]))]
         commands += [f"export {name}={shlex.quote(ids)}" for name, ids in gpus.only(mine).items()]
     return "; ".join(commands)
 
 
-def _srun(node: str) -> list[str]:
-    return on_host(
-        ["srun", "--overlap", f"--nodelist={node}", "--nodes=1", "--ntasks=1", "--mem=0"]
-    )
+def _usable_cpus() -> list[str]:
+    """Return the step's CPUs, core by core, without the hardware threads that it has declined."""
+    cpus = sorted(os.sched_getaffinity(0), key=_core_of)
+    threads = int(os.environ.get("SLURM_THREADS_PER_CORE") or len(cpus))
+    cores = itertools.groupby(cpus, key=lambda cpu: _core_of(cpu)[0])
+    return [str(cpu) for _, core in cores for cpu in itertools.islice(core, threads)]
+
+
+def _whole_node_srun(node: str, options: Sequence[str]) -> list[str]:
+    """Return an srun whose task has all CPUs for `share`, and is only told its `--cpus-per-task`.
+
+    With that option, Slurm 24.11 would ignore `--whole`.
+    """
+    others = [option for option in options if name_of(option) != "--cpus-per-task"]
+    cpus = values(options).get("--cpus-per-task", "1")
+    return [*_srun(node, others), "/usr/bin/env", f"SLURM_CPUS_PER_TASK={cpus}"]
+
+
+def _srun(node: str, options: Sequence[str] = ()) -> list[str]:
+    derived = ["--overlap", f"--nodelist={node}", "--nodes=1", "--ntasks=1", "--mem=0"]
+    return on_host(["srun", *merge(derived, options)])
 
 
 def _lock(node: str, slot: int) -> socket.socket | None:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from workflow.errors import ConfigError
 from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, WITH_HOST, JobStatus, write_manifest
 from workflow.jobs.settings import LISTS, SlurmSettings, flag
 from workflow.jobs.slurm_commands import command
+from workflow.jobs.slurm_options import merge
 from workflow.process import host
 from workflow.utils import gpus
 
@@ -58,6 +59,7 @@ PREFERENCES = (
     "SLURM_HINT",
     "PMIX_MCA_",
 )
+QUEUE_FORMAT = "%i|%T|%R|%L|%o"
 TEMPORARY = ("TMPDIR", "TMP", "TEMP", "RAY_TMPDIR", "XDG_RUNTIME_DIR")
 
 
@@ -96,7 +98,7 @@ def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bo
         start += [f"{flag(key)}={shlex.quote(str(item))}" for item in each if item]
     lines = [
         "#!/bin/bash",
-        *map(_directive, [*options, *settings.option]),
+        *map(_directive, merge(options, settings.option)),
         "",
         "set -e",
         "trap '' USR1 USR2  # until Billow handles the warning",
@@ -149,12 +151,46 @@ def submit(script: str, folder: Path) -> SlurmJob:
     return SlurmJob(found[1], folder, cluster=found[2] or "")
 
 
+class QueueRow(NamedTuple):
+    """A job as squeue lists it, in the fields of `QUEUE_FORMAT`."""
+
+    id: str
+    state: str
+    nodes_or_reason: str
+    time_left: str
+    script: str
+
+
+def statuses(jobs: Sequence[SlurmJob]) -> list[JobStatus]:
+    """Return the status of jobs of one cluster, with a single query."""
+    rows = _queue(jobs[0].cluster, (job.id for job in jobs))
+    return [job.status_from(rows.get(job.id)) for job in jobs]
+
+
+def _queue(cluster: str, ids: Iterable[str]) -> dict[str, QueueRow]:
+    """Return the rows, by ID, of those jobs that Slurm still knows."""
+    query = ("--noheader", "--states=all", f"--jobs={','.join(ids)}", f"--format={QUEUE_FORMAT}")
+    try:
+        lines = command("squeue", *_on(cluster), *query).splitlines()
+    except ConfigError as e:
+        if "Invalid job id specified" not in str(e):  # which it says only of a single job
+            raise
+        return {}
+    width = len(QueueRow._fields)
+    rows = (line.split("|", width - 1) for line in lines)
+    return {row[0]: QueueRow(*row) for row in rows if len(row) == width}
+
+
+def _on(cluster: str) -> list[str]:
+    return [f"--clusters={cluster}"] if cluster else []
+
+
 class SlurmJob:
     """A `Job` under Slurm. `cluster` is its cluster at a site that has several."""
 
     def __init__(self, job_id: str, folder: Path, *, cluster: str = "") -> None:
         self.id, self._folder = job_id, folder
-        self._cluster = [f"--clusters={cluster}"] if cluster else []
+        self.cluster = cluster
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], folder: Path) -> SlurmJob | None:
@@ -164,22 +200,21 @@ class SlurmJob:
         return cls(manifest["id"], folder.resolve(), cluster=manifest.get("cluster", ""))
 
     def status(self) -> JobStatus:
-        query = ("--noheader", "--states=all", f"--jobs={self.id}", "--format=%T|%R|%L|%o")
-        try:
-            row = command("squeue", *self._cluster, *query).rpartition("\n")[2].split("|", 3)
-        except ConfigError as e:
-            if "Invalid job id" not in str(e):
-                raise
-            row = []
-        # IDs are reused, and a run folder may be a copy.
-        ours = len(row) == 4 and row[3] == str(self._folder / SCRIPT)
-        if ours and row[0] not in FINAL:
-            detail = f"on {row[1]}, time left {row[2]}" if row[0] == "RUNNING" else row[1]
-            return JobStatus(state=row[0], active=True, detail=detail)
+        return statuses([self])[0]
+
+    def status_from(self, row: QueueRow | None) -> JobStatus:
+        """Return the status, given what the queue lists under the job's ID."""
+        if row and row.script != str(self._folder / SCRIPT):
+            row = None  # IDs are reused, and a run folder may be a copy
+        if row and row.state not in FINAL:
+            detail = row.nodes_or_reason
+            if row.state == "RUNNING":
+                detail = f"on {detail}, time left {row.time_left}"
+            return JobStatus(state=row.state, active=True, detail=detail)
         code = None
         with suppress(OSError, ValueError):
             code = int((self._folder / EXIT_CODE).read_text())
-        state = row[0] if ours else "FINISHED"
+        state = row.state if row else "FINISHED"
         if code != 0 and (self._folder / CANCEL).exists():
             state, code = "CANCELLED", code or 130
         return JobStatus(state=state, active=False, exit_code=code)
@@ -203,4 +238,4 @@ class SlurmJob:
     def cancel(self, *, now: bool) -> None:
         (self._folder / CANCEL).touch()
         if now or self.status().state != "RUNNING":
-            command("scancel", *self._cluster, "--", self.id)
+            command("scancel", *_on(self.cluster), "--", self.id)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
+from collections.abc import Sequence
 
 from workflow.errors import ConfigError
 from workflow.process.host import on_host
@@ -53,3 +55,32 @@ def cpus_per_node() -> int:
     lists = (os.environ.get(name, "") for name in ("SLURM_JOB_CPUS_PER_NODE", "SLURM_CPUS_ON_NODE"))
     counts = [entry.partition("(")[0] for text in lists for entry in text.split(",")]  # 72(x2),36
     return min((int(count) for count in counts if count), default=1)
+
+
+def cores_per_node() -> int:
+    """Return the number of physical cores that this job has on every node, or 0 if unknown."""
+    threads = node_field([os.environ["SLURMD_NODENAME"]], "%Z")
+    if not threads or not threads[0].isdecimal():
+        return 0
+    return min(map(_count_ids, granted("CPU_IDs")), default=0) // int(threads[0])
+
+
+def granted(resource: str) -> list[str]:
+    """Return this job's "CPU_IDs" or "GRES", for each group of nodes that have the same."""
+    details = command("scontrol", "--details", "show", "job", os.environ["SLURM_JOB_ID"])
+    return re.findall(rf"^ +Nodes=.* {resource}=(\S*)", details, re.M)
+
+
+def node_field(nodes: Sequence[str], field: str) -> list[str]:
+    """Return a field of sinfo for these nodes, once for each of their partitions."""
+    query = ("--noheader", "--all", "--Node", f"--nodes={','.join(nodes)}", f"--format={field}")
+    try:
+        return command("sinfo", *query).split()
+    except ConfigError:  # a site can keep its nodes private
+        return []
+
+
+def _count_ids(ranges: str) -> int:
+    """Count the numbers in a list such as `0-3,8`."""
+    bounds = re.findall(r"(\d+)(?:-(\d+))?", ranges)
+    return sum(int(last or first) - int(first) + 1 for first, last in bounds)

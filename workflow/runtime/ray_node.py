@@ -44,6 +44,7 @@ def main() -> None:
     if options.replay_mb is not None:
         store_mb = memory.store_mb(store_mb, options.replay_mb, has_replay=role != SIMULATION)
     own = [] if role == SIMULATION else gpus.listed() or []
+    unlisted_gpus = role != SIMULATION and not own and gpus.has_hardware()
     os.environ |= gpus.only(own[options.simulation_gpus :] if role == SHARED else own)
     for number in STOPS:  # for the threads that imports have started
         signal.signal(number, lambda *_: _report(node=name, event="signal"))
@@ -67,7 +68,13 @@ def main() -> None:
                 on_loss=lambda why: _report(node=name, event="loss", why=why),
             )
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
-            _report(node=name, event="ready", address=address, pid=os.getpid())
+            _report(
+                node=name,
+                event="ready",
+                address=address,
+                pid=os.getpid(),
+                unlisted_gpus=unlisted_gpus,
+            )
             while alive() and not _input_closed(0.2):
                 pass
     except StopWaiting:

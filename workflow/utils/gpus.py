@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 ORDINAL = "GPU_DEVICE_ORDINAL"
 DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # of NVIDIA, AMD and WSL
+AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")  # one for each CPU socket and each GPU
+RENDERERS = Path("/sys/class/drm")  # lists GPUs of any make, also those that a cgroup hides
 RESERVED = "BILLOW_RESERVED_GPUS"  # set in an actor for which Ray has reserved GPUs
 
 
@@ -47,3 +52,36 @@ def _split(text: str) -> list[str]:
 def may_exist() -> bool:
     """Return whether this machine seems to have a GPU, without loading its driver."""
     return bool(listed()) or any(map(os.path.exists, DEVICES))
+
+
+def has_hardware() -> bool:
+    """Return whether this machine has a GPU, even one that this process cannot use."""
+    return may_exist() or any(RENDERERS.glob("renderD*")) or bool(installed())
+
+
+def installed() -> dict[str, str]:
+    """Return the variable that lists all GPUs whose driver answers, or none without such GPUs."""
+    for name, count in ((CUDA, _count_nvidia()), (HIP, _count_amd())):
+        if count:
+            return {name: ",".join(map(str, range(count)))}
+    return {}
+
+
+def _count_nvidia() -> int:
+    try:
+        library = ctypes.CDLL("libnvidia-ml.so.1")
+    except OSError:
+        return 0
+    count = ctypes.c_uint()
+    if library.nvmlInit_v2() == 0:
+        library.nvmlDeviceGetCount_v2(ctypes.byref(count))
+        library.nvmlShutdown()
+    return count.value
+
+
+def _count_amd() -> int:
+    count = 0
+    for file in AMD_NODES.glob("*/gpu_id"):
+        with suppress(OSError):  # a cgroup hides that GPU
+            count += file.read_text().strip() != "0"
+    return count

@@ -12,7 +12,7 @@ import pytest
 import billow
 from tests.support.pages import page, write_run
 from workflow.errors import ConfigError
-from workflow.jobs import queue_watch, slurm
+from workflow.jobs import query_pace, queue_watch, slurm
 from workflow.monitor import run_data
 from workflow.page import comparison
 from workflow.state.journal import encode, run_file
@@ -46,10 +46,9 @@ def job(tmp_path, monkeypatch):
     manifest.write_text('{"version": 1, "scheduler": "slurm", "id": "42"}')
     for path in (manifest, tmp_path):
         os.utime(path, (1, 1))
-    monkeypatch.setattr(queue_watch, "EVERY_S", 0)
-    monkeypatch.setattr(queue_watch, "PAUSE_S", 0)
+    monkeypatch.setattr(query_pace, "EVERY_S", 0)
     script = tmp_path / "job/job.sbatch"
-    return lambda row: monkeypatch.setattr(slurm, "command", lambda *_: f"{row}|9:00|{script}")
+    return lambda row: monkeypatch.setattr(slurm, "command", lambda *_: f"42|{row}|9:00|{script}")
 
 
 def test_a_job_is_followed_from_the_queue_through_a_requeue(tmp_path, job):

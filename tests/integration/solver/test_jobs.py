@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
 
 SLURM = {
     "sbatch": "echo 7",
-    "squeue": 'case "$*" in *%T*) echo "RUNNING|localhost|1:00|$PWD/run/job/job.sbatch";; '
+    "squeue": 'case "$*" in *%T*) '
+    'echo "$SLURM_JOB_ID|RUNNING|localhost|1:00|$PWD/run/job/job.sbatch";; '
     "*) echo localhost;; esac",
     "scontrol": '[ "$1" != requeue ] || touch requeued; echo localhost',
     "srun": 'while [[ $1 == --* ]]; do shift; done; exec "$@"',

@@ -7,9 +7,10 @@ import pytest
 from tests.support.runs import small_config
 from workflow.averaging.schemes import Capabilities, choose, describe_hardware, group_specs
 from workflow.errors import ConfigError
-from workflow.jobs.gpu_shares import count_gpus, simulation_gpus
+from workflow.jobs.gpu_shares import cpu_training_warning, simulation_gpus
 from workflow.jobs.settings import SlurmSettings, load_settings
 from workflow.jobs.slurm import batch_script
+from workflow.jobs.slurm_options import count_gpus
 from workflow.utils.gpus import CUDA, HIP, ORDINAL, ROCR, listed, only, share
 
 PROFILES = sorted((Path(__file__).parents[3] / "examples/cluster").glob("[!r]*.yaml"))
@@ -99,3 +100,22 @@ def test_a_site_profile_asks_for_gpus(profile):
     script = batch_script(load_settings(profile, {"nodes": 2}), Path("/run"), "name")
     assert "#SBATCH --gpus-per-node=" in script or "#SBATCH --gres=gpu:" in script
     assert "UNTESTED" in profile.read_text()
+
+
+@pytest.mark.parametrize(
+    ("settings", "unlisted_on", "has_gpus", "expected"),
+    [
+        ([], [], False, ""),
+        ([], [], True, ""),
+        ([], ["n2"], True, "The job cannot use the GPUs of n2"),
+        (["learners.model.device=cpu"], [], True, "The nodes have GPUs"),
+        (["cluster.gpus={learner: 0}"], [], False, ""),
+    ],
+)
+def test_training_on_the_cpus_of_a_gpu_node_gets_a_warning(
+    tmp_path, settings, unlisted_on, has_gpus, expected
+):
+    warning = cpu_training_warning(
+        small_config(tmp_path, *settings), unlisted_on, has_gpus=has_gpus
+    )
+    assert warning.partition(",")[0] == expected

@@ -53,7 +53,22 @@ def test_only_nodes_that_left_the_job_count_as_failed(fake, monkeypatch):
 def test_gpus_are_counted_in_any_partition(fake, monkeypatch, sinfo, count):
     monkeypatch.setenv("SINFO_PARTITION", "other")
     fake("sinfo", sinfo)
-    assert gpu_shares.gpus_per_node(["n1", "n2"]) == count
+    fake("scontrol", "true")
+    assert gpu_shares.job_gpus(["n1", "n2"]).per_node == count
+
+
+@pytest.mark.parametrize(("gres", "variables"), [("(null)", {gpus.HIP: "0,1"}), ("gpu:2", {})])
+def test_unlisted_gpus_are_taken_unless_slurm_manages_them(
+    fake, monkeypatch, tmp_path, gres, variables
+):
+    for node, gpu_id in enumerate([0, 4711, 4712]):
+        (tmp_path / str(node)).mkdir()
+        (tmp_path / f"{node}/gpu_id").write_text(f"{gpu_id}\n")
+    monkeypatch.setattr(gpus, "AMD_NODES", tmp_path)
+    monkeypatch.delenv(gpus.CUDA)
+    fake("sinfo", f"echo '{gres}'")
+    expected = gpu_shares.JobGpus(per_node=2 * len(variables), variables=variables)
+    assert gpu_shares.job_gpus(["n1"]) == expected
 
 
 @pytest.mark.parametrize(
@@ -85,7 +100,7 @@ sys.exit(job_main.main())
 def test_a_requeue_that_ends_scontrol_has_not_failed(fake, tmp_path, scontrol, code):
     (tmp_path / "job").mkdir()
     (tmp_path / CONFIG).write_text(TEMPLATE)
-    fake("squeue", f"echo 'RUNNING|n1|1:00|{tmp_path / SCRIPT}'")
+    fake("squeue", f"echo '7|RUNNING|n1|1:00|{tmp_path / SCRIPT}'")
     fake("scontrol", scontrol)
     assert subprocess.run([sys.executable, "-c", WARNED_JOB, tmp_path]).returncode == code
     assert (tmp_path / EXIT_CODE).exists() == (code == 3)

@@ -11,6 +11,8 @@ from workflow.errors import ConfigError
 from workflow.jobs.settings import load_settings, time_limit_s
 from workflow.jobs.slurm import batch_script
 
+RANKS = ("--simulation=a", "--simulation-tasks=4")
+
 
 @pytest.fixture(autouse=True)
 def config(tmp_path, monkeypatch):
@@ -63,6 +65,12 @@ def test_a_dry_run_writes_nothing(tmp_path, capsys):
         (["--simulation-nodes=1"], "less than --nodes"),
         (["--nodes=3", "--simulation-nodes=2"], "source.producer.hosts"),
         (["--simulation=warpx"], "source.contact"),
+        (["--simulation-option=relative=1"], "conflict"),
+        (["--simulation-option=ntasks=many"], "positive whole number"),
+        (["--simulation-option=ntasks=2"], "no MPI ranks"),
+        ([*RANKS, "--simulation-option=ntasks=3"], "is 4, but srun's --ntasks is 3"),
+        ([*RANKS, "--simulation-option=ntasks-per-node=2"], "needs 2 nodes"),
+        (["--simulation=a", "--simulation-option=ntasks-per-gpu=1"], "needs --simulation-tasks"),
         (["--continue"], "needs --out"),
         (["--out=."], "no run to continue"),
         ([], "Cannot run sbatch"),
@@ -75,7 +83,9 @@ def test_bad_input_is_named(options, message, capsys, monkeypatch):
 
 
 def test_a_stored_job_is_not_confused_with_another_that_has_its_id(monkeypatch, capsys):
-    monkeypatch.setattr("workflow.jobs.slurm.command", lambda *_: "RUNNING|n1|1:00|/other.sbatch")
+    monkeypatch.setattr(
+        "workflow.jobs.slurm.command", lambda *_: "17|RUNNING|n1|1:00|/other.sbatch"
+    )
     assert main(["status", str(Path(__file__).parents[2] / "released/job-format-1")]) == 0
     assert "job 17: FINISHED (exit code 3)" in capsys.readouterr().out
 
@@ -94,3 +104,22 @@ def test_a_job_with_more_gpus_than_learners_says_so(options, advice, capsys):
     said = capsys.readouterr().err
     assert advice in said
     assert ("GPUs" in said) == bool(advice)
+
+
+def test_a_ray_job_uploads_all_that_a_run_records(tmp_path, monkeypatch, capsys):
+    sources = {
+        "uploaded_net.py": "import numpy\ndef Learner():\n    from uploaded_parts import layers",
+        "uploaded_parts/layers.py": "import uploaded_kernel",
+        "uploaded_kernel.so": "\0",
+        "not_imported.py": "",
+    }
+    (tmp_path / "src/uploaded_parts").mkdir(parents=True)
+    for name, text in sources.items():
+        (tmp_path / "src" / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path / "src")
+    monkeypatch.setattr("workflow.state.plugin_code.MAX_FILES", 1)
+    options = ["--address=http://127.0.0.1:1", "--dry-run", "--no-check"]
+    assert main(["submit", "my.yaml", "learners.use=uploaded_net:Learner", *options]) == 0
+    names = ["uploaded_kernel.so", "uploaded_net.py", "uploaded_parts"]
+    uploads = capsys.readouterr().out.splitlines()[:-1]
+    assert uploads == [f"# uploads '{tmp_path}/src/{name}'" for name in names]
