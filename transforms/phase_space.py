@@ -19,14 +19,14 @@ from transforms.records import (
 )
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.contract.particle_names import WEIGHTS
+from workflow.contract.units import is_gamma_beta, parse_unit, unit_text
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.positions import position_cells, position_m
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import DIMENSIONLESS, Domain, Frame
+from workflow.types import DIMENSIONLESS, MASS, MOMENTUM, VELOCITY, Domain, Frame, Unit
 
 SPEED_OF_LIGHT = 299_792_458.0  # [m/s] exact: SI Brochure, 9th edition (2019), section 2.2
 ELECTRON_MASS = 9.1093837139e-31  # [kg]
-VELOCITY = (1.0, 0.0, -1.0, 0.0, 0.0, 0.0, 0.0)
 MAX_MOMENTUM = 1e-12  # [kg m/s] 2 PeV/c: typical values above this are not SI momenta
 
 
@@ -150,17 +150,47 @@ def normalised_momentum(
             weighting = np.ones(1)
         mass = real_particle_si(frame, mass_path, weighting)  # (n,) [kg]
     p = np.stack([real_particle_si(frame, path, weighting) for path in paths], axis=1)
-    dimension = unit_of(frame, paths[0]).dimension
+    units = [_after_unit_si(unit_of(frame, path)) for path in paths]
+    p *= [unit.si for unit in units]
+    dimension, label = units[0].dimension, units[0].label
+    if {unit.dimension for unit in units} not in ({MOMENTUM}, {VELOCITY}, {DIMENSIONLESS}):
+        found = ", ".join(dict.fromkeys(unit_text(unit.dimension) or "1" for unit in units))
+        raise DataError(
+            f"{species}/{record} has the unit {found}, which is no momentum. Correct the unit, or "
+            "select the components with transforms.columns:Columns."
+        )
     if dimension == VELOCITY:
         return p / SPEED_OF_LIGHT
+    if is_gamma_beta(label):
+        return p
     # Writers that never set unitDimension also appear dimensionless, so the values decide.
     if dimension == DIMENSIONLESS and p.any() and np.median(np.abs(p[p != 0])) > MAX_MOMENTUM:
         if warnings:
-            warnings.warn("unit", f"{record} is dimensionless and is taken to be gamma beta.")
+            stated = f"in '{label}'" if label else "dimensionless"
+            warnings.warn("unit", f"{record} is {stated} and is taken to be gamma beta.")
         return p
-    if warnings and mass_path not in frame.arrays:
+    if mass_path in frame.arrays and p.any():
+        mass = mass * _kilograms_in(unit_of(frame, mass_path), mass_path)
+    elif warnings and mass_path not in frame.arrays:
         warnings.warn("mass", "the species has no mass record, so momenta are in units of m_e c.")
     return p / (np.where(mass == 0, ELECTRON_MASS, mass) * SPEED_OF_LIGHT)[:, None]
+
+
+def _after_unit_si(unit: Unit) -> Unit:
+    """Return the unit of value * unitSI. It is not SI if a file states its unit only as text."""
+    has_only_text = unit.label and unit.si == 1 and not any(unit.dimension)
+    parsed = parse_unit(unit.label) if has_only_text else None
+    return parsed or Unit(si=1.0, dimension=tuple(unit.dimension), label=unit.label)
+
+
+def _kilograms_in(stored: Unit, path: str) -> float:
+    unit = _after_unit_si(stored)
+    if stored.label and unit.dimension != MASS:  # FBPIC's unitDimension is that of a length
+        raise DataError(
+            f"{path} has the unit '{stored.label}', which cannot be "
+            "converted to kg. Correct it, or write the momentum in 'm c'."
+        )
+    return unit.si
 
 
 def position_in_box(frame: Frame, species: str, axis: str) -> Float64:

@@ -28,6 +28,7 @@ DropKind = Literal["defect", "non_finite", "error", "misdeclared", "empty", "no_
 
 DIMENSIONLESS = (0.0,) * 7
 LENGTH = (1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0)
+VELOCITY = (1.0, 0.0, -1.0, 0.0, 0.0, 0.0, 0.0)
 MOMENTUM = (1.0, 1.0, -1.0, 0.0, 0.0, 0.0, 0.0)
 MASS = (0.0, 1.0, 0.0, 0.0, 0.0, 0.0, 0.0)
 CHARGE = (0.0, 0.0, 1.0, 1.0, 0.0, 0.0, 0.0)

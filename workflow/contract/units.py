@@ -7,6 +7,7 @@ import re
 from functools import cache, lru_cache
 from typing import Any
 
+from workflow.contract import unit_symbols
 from workflow.types import Unit
 
 BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
@@ -39,6 +40,8 @@ def same_unit(first: str, second: str) -> bool:
     """Return whether two texts are spellings of one unit, such as "m/s" and "m s-1"."""
     if first == second or _same_for_udunits(first, second):
         return True
+    if is_gamma_beta(first) and is_gamma_beta(second):
+        return True
     one, other = _in_base_units(first), _in_base_units(second)
     if one is None or other is None:
         return first.casefold() == second.casefold()
@@ -61,11 +64,18 @@ def seconds_in(unit: str) -> float | None:
     return float(quantity.magnitude) if quantity is not None and quantity.check("[time]") else None
 
 
+@lru_cache(maxsize=1024)
 def parse_unit(text: str) -> Unit | None:
     """Return the unit that a text such as "km/s" names, or None if it names none.
 
-    One that no factor converts to SI, such as degC or dB, is kept as a label.
+    One that no factor converts to SI, such as degC, dB or a normalised unit, is kept as a label.
     """
+    if len(text) > MAX_LENGTH:
+        return None
+    if unit_symbols.is_normalised(text):
+        return Unit(si=1.0, label=text)
+    if not all(map(_is_known, unit_symbols.SYMBOL.findall(_respelled(text)))):
+        return None
     one, two = _in_base_units(text), _in_base_units(text, times=2)
     if one is None or two is None or not 0 < one.magnitude < math.inf:
         return None
@@ -76,11 +86,38 @@ def parse_unit(text: str) -> Unit | None:
     return Unit(si=float(f"{one.magnitude:.15g}"), dimension=dimension)
 
 
+def is_gamma_beta(text: str) -> bool:
+    """Return whether a unit of momentum is the particle's own mass times the speed of light."""
+    return bool(unit_symbols.GAMMA_BETA.fullmatch(text))
+
+
+def _is_known(word: str) -> bool:
+    """Accept the known symbols, and their names in full, such as "kilometers"."""
+    if word in unit_symbols.KNOWN:
+        return True
+    spelled = re.sub("(met|lit)re", r"\1er", word)
+    return any(
+        name in _known_names() and spelled in (prefix + name, f"{prefix}{name}s")
+        for prefix, name, _ in _registry().parse_unit_name(word)
+    )
+
+
+@cache
+def _known_names() -> frozenset[str]:
+    readings = map(_registry().parse_unit_name, unit_symbols.UNPREFIXED)
+    return frozenset(found[0][1] for found in readings if found)
+
+
+def _respelled(text: str) -> str:
+    for spelling, replacement in SPELLINGS.items():
+        text = re.sub(spelling, replacement, text)
+    return text
+
+
 def _in_base_units(text: str, times: int = 1) -> Any:
     if len(text) > MAX_LENGTH:
         return None
-    for spelling, replacement in SPELLINGS.items():
-        text = re.sub(spelling, replacement, text)
+    text = _respelled(text)
     if LARGE_POWER.search(text):
         return None
     registry = _registry()

@@ -17,7 +17,7 @@ from workflow.contract import off_grid
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
-from workflow.streams.openpmd.units import as_unit
+from workflow.streams.openpmd.units import record_unit
 from workflow.types import (
     CHARGE,
     LENGTH,
@@ -66,7 +66,7 @@ class FrameBuilder:
         self._spacing = _numbers("spacing", spacing, above=0.0)
         self._origin = _numbers("origin", origin)
         self._dt = float(_numbers("dt", [dt], above=0.0)[0])
-        self._units = {name: as_unit(unit) for name, unit in (units or {}).items()}
+        self._units = {name: record_unit(name, unit) for name, unit in (units or {}).items()}
         self._software = software
         self._on_grid: set[str] = set()  # records
         self._off_grid: set[str] = set()

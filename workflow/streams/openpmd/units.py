@@ -7,9 +7,10 @@ import re
 
 import numpy as np
 
-from workflow.contract.units import parse_unit
+from workflow.contract.particle_names import MOMENTUM_RECORDS
+from workflow.contract.units import parse_unit, unit_text
 from workflow.errors import ConfigError
-from workflow.types import Unit
+from workflow.types import DIMENSIONLESS, MOMENTUM, VELOCITY, Unit
 
 PRODUCT_AFTER_SLASH = re.compile(r"/\s*[\w^-]+(\s+|\s*\*\s*)[^\W\d]")  # as in W/m K
 
@@ -25,12 +26,27 @@ def as_unit(given: Unit | str | float) -> Unit:
     return Unit(si=float(given))
 
 
+def record_unit(path: str, given: Unit | str | float) -> Unit:
+    """Like `as_unit`, but check that a text fits a record such as "e/momentum"."""
+    unit = as_unit(given)
+    record = path.partition("/")[2].partition("/")[0]
+    if record not in MOMENTUM_RECORDS or not isinstance(given, str):
+        return unit
+    if unit.dimension not in (MOMENTUM, VELOCITY, DIMENSIONLESS):
+        raise ConfigError(
+            f"The unit '{given}' of {path} is no momentum, but {unit_text(unit.dimension)}. "
+            "Write it like 'kg m/s' or 'MeV/c', or 'm c' for gamma beta."
+        )
+    return Unit(si=1.0, label="1") if unit == Unit(si=1.0) else unit  # which would mean SI
+
+
 def _parsed(text: str) -> Unit:
     if PRODUCT_AFTER_SLASH.search(text.replace("**", "^")):
         raise ConfigError(f"The unit '{text}' needs one symbol after each '/', as in W/m/K.")
     unit = parse_unit(text.strip() or "1")
     if unit is None:
         raise ConfigError(
-            f"The unit '{text}' is not known. Write it like km/s, g/cm^3 or eV, or use billow.Unit."
+            f"The unit '{text}' is not known, or is ambiguous. Write it like km/s, g/cm^3 or eV, "
+            "or give its factor to SI. With 'a.u.', the values stay as they are."
         )
     return unit
