@@ -120,7 +120,6 @@ class ActorFactory:
                 "chain": self._plan.chain,
                 "window": wanted.window,
                 "any_order": bool(order),
-                "tiles": self._config.source.tiles,
             }
             start = partial(self._executor.start, node, "partner", SecondaryStreamActor, arguments)
             found.append(

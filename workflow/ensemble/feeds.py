@@ -12,7 +12,7 @@ from workflow import streams
 from workflow.arrays.digests import digest_of
 from workflow.arrays.stored import LARGE_BYTES
 from workflow.errors import NodeLost
-from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.iteration import BASE, Iteration, open_layout
 from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.schema import PATCHES, Layout, stored_type
@@ -128,20 +128,6 @@ class LastOutput:
 
     def close(self) -> None:
         self._feed.close()
-
-
-def open_layout(layout: Layout, stream: str, warnings: StreamWarnings) -> Iteration:
-    """Return a layout as an iteration of a stream, from which frames can be read."""
-    return Iteration(
-        LayoutStep(layout),
-        stream=stream,
-        number=layout.iteration,
-        base=BASE,
-        hosts=(),
-        on_release=lambda: None,
-        notices=warnings,
-        fresh=True,
-    )
 
 
 class LayoutOpener:

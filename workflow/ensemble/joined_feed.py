@@ -17,6 +17,7 @@ from workflow.streams.files.series import detect_engine
 from workflow.streams.join import Join, JoinInput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import BASE
+from workflow.streams.openpmd.labels import SECONDARY, decode_secondary, encode_secondary
 from workflow.streams.openpmd.schema import MESHES, PARTICLES, PATCHES, Layout
 from workflow.streams.openpmd.step import StreamWarnings, path_of
 from workflow.streams.sst.contact import read_contact
@@ -164,13 +165,23 @@ def _missing(secondary: Secondary) -> NodeLost:
 def _joined(main: Output, secondary: Output) -> Output:
     first: Layout = main.content
     second = _in_groups_of(first, secondary.content)
+    added = _owners(second, first) - _owners(first, first)
+    added |= decode_secondary(first.attributes.get(BASE + SECONDARY))
+    mark = {BASE + SECONDARY: encode_secondary(added)}  # so that only the others define the boxes
     content = replace(
         first,
         variables=second.variables | first.variables,
-        attributes=second.attributes | first.attributes,
+        attributes=second.attributes | first.attributes | mark,
         groups=first.groups | second.groups,
     )
     return replace(main, content=content, digest=main.digest + secondary.digest)
+
+
+def _owners(layout: Layout, main: Layout) -> set[str]:
+    """Return the meshes and species of a layout whose records are in the main stream's groups."""
+    attributes = layout.attributes | main.attributes
+    roots = (BASE + path_of(attributes.get(key), default) for key, default in GROUPS.items())
+    return {child[len(root) : -1] for root in roots for child in _children(layout, root)}
 
 
 def _children(layout: Layout, root: str) -> tuple[str, ...]:

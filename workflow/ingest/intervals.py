@@ -22,11 +22,11 @@ class OutputIntervals:
         if not self._stages and chains.history_length(chain):
             self._stages = [*chain]
         self._periods: dict[int, OutputPeriod] = {}  # by member, or -1
-        self._latest: Instant | None = None
+        self.latest: Instant | None = None  # the interval before the iteration last noted
 
     def note(self, arrival: Arrival) -> None:
         """Take in the next iteration."""
-        self._latest = None
+        self.latest = None
         if not (self._stages and chains.offered_records(self._stages, arrival.offers())):
             return
         index, number = -1, arrival.iteration
@@ -34,10 +34,10 @@ class OutputIntervals:
             index, number = member.index, own_iteration(member)
         period = self._periods.get(index, OutputPeriod(warns=False))
         self._periods[index] = period = period.after(Instant(number, arrival.time_s))
-        self._latest = period.confirmed
+        self.latest = period.confirmed
 
     def stamp(self, frames: list[Frame | Dropped]) -> list[Frame | Dropped]:
         """Give the frames of that iteration their `interval`."""
-        if self._latest is None:
+        if self.latest is None:
             return frames
-        return [replace(f, interval=self._latest) if isinstance(f, Frame) else f for f in frames]
+        return [replace(f, interval=self.latest) if isinstance(f, Frame) else f for f in frames]

@@ -20,9 +20,9 @@ from workflow.contract.off_grid import is_off_grid
 from workflow.errors import DataError, StreamError
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
-from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.iteration import Iteration, open_layout
 from workflow.streams.openpmd.labels import check_same_label
-from workflow.streams.openpmd.layout import LayoutStep, build_layout
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.meshes import Lattice
 from workflow.streams.openpmd.positions import with_ranges
 from workflow.streams.openpmd.schema import (
@@ -318,16 +318,7 @@ class MemoryArrival:
         if self._reader.series is None:
             raise DataError("Tiles need the grid. Pass `series` to the MemoryStream.")
         layout = build_layout(self._reader.series, list(self._frames.values()), "variable_based")
-        return Iteration(
-            LayoutStep(layout),
-            stream=self._reader.name,
-            number=self.iteration,
-            base=BASE,
-            hosts=(),
-            on_release=lambda: None,
-            notices=self._reader.notices,
-            fresh=True,
-        )
+        return open_layout(layout, self._reader.name, self._reader.notices)
 
     def _read(self, frame: Frame, records: Sequence[str], draw: Draw | None) -> Frame | Dropped:
         key = Key(self._reader.name, self.iteration, frame.box.index)

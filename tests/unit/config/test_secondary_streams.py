@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from tests.unit.config.long_config import TEMPLATE
+from workflow.compat.adapters.box_matching import match_boxes
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
 from workflow.driver.checks.peak import estimate
@@ -13,7 +14,6 @@ from workflow.driver.planning.plan import plan
 from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.sources import secondary_reader
 from workflow.errors import ConfigError
-from workflow.ingest.actors.secondary_actor import match_boxes
 from workflow.streams.files.series import list_series_files
 from workflow.types import Box
 

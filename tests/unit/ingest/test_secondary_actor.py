@@ -3,6 +3,7 @@
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
+from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, StreamState
 
@@ -25,8 +26,10 @@ class Breaks:
     def size(self):
         return 0
 
-    def read(self, boxes, records, draw=None):
+    def copy(self, *arguments):
         raise StreamBroken("its producer died during a transfer")
+
+    read = read_joined = copy
 
     def release(self):
         pass
@@ -47,6 +50,6 @@ def test_boxes_of_an_iteration_that_broke_while_it_was_copied_are_dropped_with_t
     node.open("radiation", Contact(path="memory"))
     assert node.poll(False).iteration.number == 30
     node.poll(True)  # the main stream has not reached it, so it is buffered
-    _, frames = node.read_boxes(30, ("e/momentum",), len(BOXES), [BOXES])
+    _, frames = node.read_boxes(30, MainOutput(BOXES, ("e/momentum",)), [BOXES])
     assert [type(frame) for frame in frames] == [Dropped, Dropped]
     assert all("producer died" in frame.reason for frame in frames)

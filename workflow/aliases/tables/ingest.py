@@ -48,8 +48,12 @@ NAMES: dict[str, str] = {
     "workflow.ingest.readers:pass_over": "skip_bad_step",
     "workflow.ingest.readers:taking": "workflow.compat.adapters.ingest:taking",
     "workflow.ingest.secondary_actor:Handout": "workflow.compat.adapters.ingest:Handout",
-    "workflow.ingest.secondary_actor:Whole": "BufferedIteration",
-    "workflow.ingest.secondary_actor:counterparts": "match_boxes",
+    "workflow.ingest.secondary_actor:Whole": (
+        "workflow.compat.adapters.box_matching:BufferedIteration"
+    ),
+    "workflow.ingest.secondary_actor:counterparts": (
+        "workflow.compat.adapters.box_matching:match_boxes"
+    ),
     "workflow.ingest.stream_join:Matching": "workflow.compat.adapters.ingest:Matching",
     "workflow.ingest.stream_join:Partner": "SecondaryStream",
     "workflow.ingest.transform_actor:Copied": "CopiedBoxes",
@@ -137,7 +141,7 @@ KEYWORDS: dict[str, dict[str, str]] = {
     "workflow.ingest.readers:eligible_readers": _READERS | {"number": "position"},
     "workflow.ingest.readers:retire_reader": _SERVICES,
     "workflow.ingest.readers:takeover_candidates": _READERS,
-    "workflow.ingest.secondary_actor:match_boxes": {"theirs": "secondary"},
+    "workflow.compat.adapters.box_matching:match_boxes": {"theirs": "secondary"},
     "workflow.ingest.stream_join:SecondaryStream": {
         "alone": "lacking",
         "at": "newest",

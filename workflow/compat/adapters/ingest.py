@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
 
-from workflow.ingest.actors.cursor import MakeReader, StreamCursor
-from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
+from workflow.compat.adapters.box_matching import BufferedIteration, frames_for, match_boxes
+from workflow.ingest import chain as chains
+from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.actors.secondary_actor import SecondaryStreamActor, following
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import (
     Admission,
@@ -36,6 +38,7 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs
 from workflow.scoring.fingerprints import UNKNOWN
 from workflow.state.journal import Journal
+from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key
 
@@ -154,10 +157,11 @@ class _Survey:
 
 
 class Handout(SecondaryStreamActor):
-    """A `SecondaryStreamActor` with the released methods."""
+    """A `SecondaryStreamActor` with the released methods, whose readers need only `read`."""
 
     def open(self, stream: str, contact: Contact) -> Any:
         began = time.monotonic()
+        self._copies: dict[int, BufferedIteration] = {}
         while super().open(stream, contact) is Admission.PENDING:
             pass
         return {"name": self._cursor._name, "opened_s": time.monotonic() - began}
@@ -165,11 +169,43 @@ class Handout(SecondaryStreamActor):
     def look(self, keep: bool) -> Fields | None:
         return _from_poll(self.poll(keep), self._cursor)
 
+    def poll(self, keep: bool, main_at: float = -1) -> PollResult | None:
+        if keep and (held := self._cursor.arrival) is not None:
+            self._copies[held.iteration] = self._copy(held, held.boxes, ())
+            self._copies = dict([*self._copies.items()][-self._window :])
+        return super().poll(False, main_at)
+
+    def read_boxes(
+        self, iteration: int, main: MainOutput, assigned: Sequence[Sequence[Box]]
+    ) -> tuple[Any, ...]:
+        read, *packs = self.hand_out(iteration, main.records, len(main.boxes), assigned)
+        result = ReadResult(iteration=iteration, read_s=read["read_s"], read_bytes=read["bytes"])
+        return (result, *packs)
+
     def hand_out(
         self, iteration: int, offered: Sequence[str], boxes: int, dealt: Sequence[Sequence[Box]]
     ) -> tuple[Any, ...]:
-        result, *packs = self.read_boxes(iteration, offered, boxes, dealt)
-        return ({"bytes": result.read_bytes, "read_s": result.read_s}, *packs)
+        began, size, held = time.monotonic(), 0, self._cursor.arrival
+        wanted = [box for own in dealt for box in own if chains.selects_box(self._chain, box)]
+        if held is not None and held.iteration == iteration:
+            matches = match_boxes(wanted, held.boxes, boxes)
+            copied = self._copy(held, tuple(dict.fromkeys(matches.values())), offered)
+            size = transferred_bytes(copied.frames)
+        else:
+            copied = self._copies[iteration]
+            matches = match_boxes(wanted, copied.boxes, boxes)
+        self._copies = {n: self._copies[n] for n in following([*self._copies], iteration)}
+        frames = frames_for(wanted, matches, copied, self._cursor.reader.name, iteration)
+        packs = [[frames[box.index] for box in own if box.index in frames] for own in dealt]
+        return ({"bytes": size, "read_s": time.monotonic() - began}, *packs)
+
+    def _copy(
+        self, held: Arrival, boxes: tuple[Box, ...], offered: Sequence[str]
+    ) -> BufferedIteration:
+        in_main = chains.offered_records(self._chain, offered)
+        used = chains.offered_records(self._chain, held.offers())
+        records = [record for record in used if record not in in_main]
+        return BufferedIteration(boxes, *self._cursor.read(boxes, records))
 
 
 @dataclass

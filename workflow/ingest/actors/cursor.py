@@ -82,6 +82,7 @@ class StreamCursor:
 
     Attributes:
         arrival: The iteration that is held open, if any.
+        intervals: Those between the iterations so far.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class StreamCursor:
         tiles: Tiles | None = None,
         chain: Sequence[Transform] = (),
     ) -> None:
-        self._intervals = OutputIntervals(chain)
+        self.intervals = OutputIntervals(chain)
         self._name = name
         self._make_reader = make_reader
         self._tiles = tiles
@@ -164,7 +165,7 @@ class StreamCursor:
         self.arrival = written  # so that it stays held if it cannot be tiled
         arrival = self.arrival = tiled(written, self._tiles)
         self._check_tiles(arrival)
-        self._intervals.note(arrival)
+        self.intervals.note(arrival)
         if arrival.iteration in self._numbers:
             self._repeats[arrival.iteration] += 1
         self._numbers.add(arrival.iteration)
@@ -224,7 +225,7 @@ class StreamCursor:
         except (StreamError, DataError) as e:
             log.warning("%s: iteration %d: %s", self._name, arrival.iteration, e)
             return [], str(e)
-        return self._intervals.stamp(frames), ""
+        return self.intervals.stamp(frames), ""
 
     def close(self) -> None:
         """Disconnect from the stream."""

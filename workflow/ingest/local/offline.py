@@ -16,6 +16,7 @@ import time
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -23,15 +24,17 @@ from workflow import streams
 from workflow.arrays.ranges import Draw
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.ingest import chain as chains
-from workflow.ingest.actors.secondary_actor import BufferedIteration, frames_for, match_boxes
 from workflow.ingest.actors.transform_actor import merge_iteration
 from workflow.ingest.intervals import OutputIntervals
+from workflow.ingest.secondary_records import SecondaryOutput
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, Transform
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.join import Join, JoinInput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
+from workflow.streams.openpmd.iteration import MainOutput
+from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.readers.step_reader import StepReader
 from workflow.types import Box, Dropped, Frame, StreamState
@@ -54,7 +57,7 @@ class Iteration:
         frames: One per box.
         delayed: It waited for a sparser secondary stream, so it arrives in a burst.
         declared: The step that a layout has made, which knows the cells of a mesh.
-        all_boxes: The number of boxes, including those that were not read.
+        whole: Its boxes and records, including those that were not read.
     """
 
     number: int
@@ -63,7 +66,7 @@ class Iteration:
     frames: Sequence[Frame | Dropped]
     delayed: bool = False
     declared: DeclaredStep | None = None
-    all_boxes: int = 0
+    whole: MainOutput = field(default_factory=lambda: MainOutput((), ()))
 
     def frames_with_data(self) -> list[Frame | Dropped]:
         """Return the frames, except those that have none of the selected records."""
@@ -79,14 +82,12 @@ class Selection:
         tiles: Replace the writer's boxes.
         max_boxes: Read only the first so many boxes.
         draw: Chooses the particles to read; by default all.
-        every_box: Read all boxes, since a secondary series may number them differently.
     """
 
     chain: Sequence[Transform]
     tiles: Tiles | None = None
     max_boxes: int | None = None
     draw: Draw | None = None
-    every_box: bool = False
 
     def copy(self, arrival: Arrival, intervals: OutputIntervals | None = None) -> Iteration:
         """Copy the selected data of an open iteration, and release it."""
@@ -96,7 +97,7 @@ class Selection:
             intervals.note(arrival)
             arrival = tiled(arrival, self.tiles)
             boxes = [box for box in arrival.boxes if chains.selects_box(self.chain, box)]
-            boxes = [*arrival.boxes] if self.every_box else boxes[: self.max_boxes]
+            boxes = boxes[: self.max_boxes]
             records = chains.offered_records(self.chain, arrival.offers())
             frames = intervals.stamp(arrival.read(boxes, records, self.draw))
         finally:
@@ -106,7 +107,7 @@ class Selection:
             time_s=arrival.time_s,
             boxes=boxes,
             frames=frames,
-            all_boxes=len(arrival.boxes),
+            whole=MainOutput(arrival.boxes, arrival.offers()),
             declared=step if isinstance(step, DeclaredStep) else None,
         )
 
@@ -161,21 +162,20 @@ def read_iterations(
     with ExitStack() as stack:
 
         def open_series(
-            path: Path, selection: Selection, engine: str | None, layout: SourceLayout | None
+            kind: type[_Series], path: Path, engine: str | None, layout: SourceLayout | None
         ) -> _Series:
             reader = _open_reader(path, name, engine, layout, wait_s, running=running)
             stack.callback(reader.close)
-            return _Series(reader, selection, report, live=follow and is_live(path), follow=follow)
+            return kind(reader, selection, report, live=follow and is_live(path), follow=follow)
 
-        main = open_series(paths[0], selection, engine, layout)
-        every_box = replace(selection, every_box=True)
-        others = [open_series(path, every_box, None, None) for path in paths[1:]]
+        main = open_series(_Series, paths[0], engine, layout)
+        others = [open_series(_SecondarySeries, path, None, None) for path in paths[1:]]
         join = Join(main, others, 0.0, LAST_FILE_S) if running else Join(main, others)
         if others and not any(series.live for series in (main, *others)):
             with suppress(*[DataError] * follow):  # a first iteration may be yet to come
                 join.list_outputs(paths, layout, follow)
         while (found := join.poll()) or not join.is_over():
-            yield found and _merged(*found, others)
+            yield found and _merged(*found, others, selection.draw)
         report.lost = main.reader.state() is StreamState.PRODUCER_LOST
         report.missed += int(main.reader.stats().get("gaps", 0))
 
@@ -281,8 +281,8 @@ def _open_reader(
     )
 
 
-class _Series(JoinInput[Iteration]):
-    """An open series."""
+class _Series(JoinInput[Any]):
+    """An open series, whose outputs are `Iteration`s."""
 
     def __init__(
         self, reader: Any, selection: Selection, report: ReadReport, *, live: bool, follow: bool
@@ -297,14 +297,14 @@ class _Series(JoinInput[Iteration]):
     def state(self) -> StreamState:
         return StreamState(self.reader.state())
 
-    def poll(self, writer_at: float) -> tuple[int, Iteration] | None:
+    def poll(self, writer_at: float) -> tuple[int, Any] | None:
         if self._follow and isinstance(self.reader, StepReader):
             self.reader.note_writer_at(writer_at)
         began = time.monotonic()
         try:
             if (arrival := self.reader.poll()) is not None:
                 self._report.records.update(arrival.offers())
-                return arrival.iteration, self._selection.copy(arrival, self._intervals)
+                return arrival.iteration, self._copy(arrival)
         except (IterationSkipped, StreamBroken) as e:
             if isinstance(e, StreamBroken) and not self._follow:
                 raise  # no writer can have died, so the file is damaged
@@ -314,16 +314,38 @@ class _Series(JoinInput[Iteration]):
             self.empty_at = began  # the last file may still grow
         return None
 
+    def _copy(self, arrival: Arrival) -> Iteration | SecondaryOutput:
+        return self._selection.copy(arrival, self._intervals)
+
+
+class _SecondarySeries(_Series):
+    """One whose outputs stay undivided until the main series gives their boxes."""
+
+    @cached_property
+    def _warnings(self) -> StreamWarnings:
+        return StreamWarnings(self.reader.name)
+
+    def _copy(self, arrival: Arrival) -> SecondaryOutput:
+        try:
+            self._intervals.note(arrival)
+            held = SecondaryOutput(arrival, self._selection.chain, self._intervals.latest)
+            return held.copy(self.reader.name, self._warnings)
+        except DataError as e:
+            raise IterationSkipped(f"iteration {arrival.iteration}: {e}") from e
+        finally:
+            arrival.release()
+
 
 def _merged(
-    main: Iteration, matches: Sequence[Iteration | None], others: list[_Series]
+    main: Iteration,
+    matches: Sequence[SecondaryOutput | None],
+    others: list[_Series],
+    draw: Draw | None,
 ) -> Iteration:
     added: list[Frame | Dropped] = []
     for match, other in zip(matches, others, strict=True):
         if match is not None:
-            boxes = match_boxes(main.boxes, match.boxes, main.all_boxes)
-            copied = BufferedIteration(tuple(match.boxes), [*match.frames], "")
-            added += frames_for(main.boxes, boxes, copied, other.reader.name, main.number).values()
+            added += match.read(main.whole, main.boxes, draw)
         elif other.outputs or (not other.is_over if other.unread is None else other.unread):
             main = replace(main, delayed=True)
     return replace(main, frames=merge_iteration(main.frames, added))

@@ -20,7 +20,6 @@ from workflow.contract import DataContract
 from workflow.contract.description import Interval
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.feeds import open_layout
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import ConfigError, DataError
@@ -42,6 +41,7 @@ from workflow.streams.files.names import is_glob
 from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
+from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Frame, Sample

@@ -303,6 +303,7 @@ class InFlight:
             number=info.number,
             time_s=info.time_s,
             records=info.records,
+            boxes=info.boxes,
             shards=partition.shards_of(self.stream, info.number, boxes, self.shards),
             bytes=ByteCounts(offered=info.size_bytes),
             position=self.order.report(info),

@@ -70,6 +70,7 @@ class InFlightIteration:
     description: DataContract | None = None  # of its frames, until it has been compared
     parameters: Mapping[str, float] | None = None
     retried: set[str] = field(default_factory=set)  # readers whose replacement reads it again
+    boxes: Sequence[Box] = ()  # all, also those that are not read
 
     def key(self, box: Box) -> Key:
         """Return the ledger's key for one of its boxes."""

@@ -48,6 +48,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.state.file_times import SECOND_NS, written_by_s
 from workflow.state.ledger import ByteCounts
 from workflow.streams.files.queue import SCAN_S, last_written_ns
+from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
@@ -449,8 +450,7 @@ class StreamJoin:
             partial(self._on_read, iteration, assigned),
             "read_boxes",
             iteration.number,
-            iteration.records,
-            len(iteration.shards),
+            MainOutput(iteration.boxes, iteration.records),
             list(assigned.values()),
             payloads=len(assigned),
         )

@@ -63,8 +63,7 @@ class Patches:
 def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     """Find an iteration's boxes. `hosts` lists each rank's host and may be empty."""
     contents = meshes.contents
-    patches = {k: p for k in sorted(contents.patched) if (p := read_patches(contents, k))}
-    patches = {k: p for k, p in patches.items() if _are_cells(meshes, k, p)}
+    patches = _patches_in_cells(meshes)
     first = next(iter(patches.values()), None)
     axes: tuple[str, ...] | None
     if first is not None:
@@ -108,6 +107,33 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     domain = _cached_domain(tuple(spans), axes, grids)
     boxes = _boxes(tuple(spans), domain, tuple(named), counts, all_counted)
     return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
+
+
+def adopt_boxes(meshes: Meshes, boxes: Sequence[Box]) -> BoxLayout:
+    """Return the layout in which the boxes of a main stream divide an iteration's records.
+
+    A species that was written in other boxes gets no `parts`, and is assigned by its positions.
+    """
+    spans = [(box.offset, box.extent) for box in boxes]
+    axes = boxes[0].axes or None
+    patches = _patches_in_cells(meshes)
+    parts, patched = {}, set()
+    for kind in meshes.contents.species():
+        if kind in patches and axes and len(boxes) > 1:
+            part = _in_order(patches[kind], spans, axes)
+            if part:
+                patched.add(kind)
+        else:
+            part = _blocks(meshes.contents, kind, len(boxes))
+        if part is not None:
+            parts[kind] = part
+    return BoxLayout(boxes=tuple(boxes), axes=axes, parts=parts, patched=frozenset(patched))
+
+
+def _patches_in_cells(meshes: Meshes) -> dict[str, Patches]:
+    contents = meshes.contents
+    patches = {k: p for k in sorted(contents.patched) if (p := read_patches(contents, k))}
+    return {k: p for k, p in patches.items() if _are_cells(meshes, k, p)}
 
 
 @lru_cache(maxsize=2)

@@ -6,7 +6,7 @@ caller asks for it with `again`. Malformed records are skipped with a warning.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from typing import Any
 
@@ -71,6 +71,15 @@ class Contents:
         }
         new._counts = {kind: new._count(kind) for kind in self._species}
         new._broadcast_constants()
+        return new
+
+    def without(self, owners: Collection[str]) -> Contents:
+        """Return a copy that lacks some meshes and species."""
+        new = copy(self)
+        new.records = {r: c for r, c in self.records.items() if r.partition("/")[0] not in owners}
+        new.meshes = self.meshes.difference(owners)
+        new.patched = self.patched.difference(owners)
+        new._species = {kind: own for kind, own in self._species.items() if kind not in owners}
         return new
 
     def _constant_shape(self, step: StreamStep, component: str) -> tuple[int, ...]:

@@ -19,9 +19,10 @@ import numpy as np
 
 from workflow.arrays.ranges import Draw, Ranges, select_ranges
 from workflow.errors import DataError, StreamError
-from workflow.streams.openpmd.boxes import find_boxes
+from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
 from workflow.streams.openpmd.contents import Contents
-from workflow.streams.openpmd.labels import LABEL, decode_label
+from workflow.streams.openpmd.labels import LABEL, SECONDARY, decode_label, decode_secondary
+from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
@@ -71,6 +72,14 @@ class ComponentSelection:
 
 
 ReadPlan = dict[str, ComponentSelection]  # what to read for one box, by component
+
+
+@dataclass(frozen=True)
+class MainOutput:
+    """All boxes or tiles, and all records, of the output that a secondary one is joined to."""
+
+    boxes: Sequence[Box]
+    records: Sequence[str]
 
 
 class Iteration:
@@ -123,8 +132,23 @@ class Iteration:
             self.contents = like.again(step, iteration=number)
         self.meshes = Meshes(self.contents)
         self.read_stamp()
-        self._box_layout = find_boxes(self.meshes, hosts)
+        secondary = decode_secondary(step.attribute(base + SECONDARY))
+        of_main = Meshes(self.contents.without(secondary)) if secondary else self.meshes
+        self._box_layout = find_boxes(of_main, hosts)
         self.boxes = self._box_layout.boxes
+        if secondary:
+            self._adopt(self.boxes)
+
+    def _adopt(self, boxes: Sequence[Box]) -> None:
+        """Divide the records by the boxes of a main stream."""
+        self.meshes = Meshes(self.contents, boxes[0])
+        self._box_layout = adopt_boxes(self.meshes, boxes)
+        if not (boxes[0].offset or boxes[0].tile):  # only the rank says where such a box lies
+            own = find_boxes(self.meshes, self.hosts)
+            if len(own.boxes) == len(boxes):
+                self._box_layout = own
+        self.boxes = self._box_layout.boxes
+        vars(self).pop("_locator", None)
 
     def read_stamp(self) -> None:
         """Set the times, the member and the parameters from the step's attributes."""
@@ -207,6 +231,23 @@ class Iteration:
             else self._frame(box, plan, fetched, gathered, units, dimensions)
             for box, plan in zip(boxes, plans, strict=True)
         ]
+
+    def read_joined(
+        self,
+        main: MainOutput,
+        boxes: Sequence[Box],
+        records: Sequence[str],
+        draw: Draw | None = None,
+    ) -> list[Frame | Dropped]:
+        """Like `read`, but for some boxes of another stream, as if it had written these records."""
+        joined = _changed(self)
+        joined._adopt(main.boxes)
+        in_both = _owners(records) & _owners(main.records) & set(self.contents.species())
+        unpaired = in_both - joined._box_layout.parts.keys()
+        if unpaired and not main.boxes[0].tile:
+            why = f"no matching box: the two streams divide the species {min(unpaired)} differently"
+            return [self._dropped(box, why) for box in boxes]
+        return joined.read([joined.boxes[box.index] for box in boxes], records, draw)
 
     def require_held(self) -> None:
         """Raise StreamError if the iteration was released."""
@@ -376,6 +417,24 @@ class Iteration:
             on_release = self._on_release
             self._on_release = None
             on_release()
+
+
+def open_layout(layout: Layout, stream: str, warnings: StreamWarnings) -> Iteration:
+    """Return a layout as an iteration of a stream, from which frames can be read."""
+    return Iteration(
+        LayoutStep(layout),
+        stream=stream,
+        number=layout.iteration,
+        base=BASE,
+        hosts=(),
+        on_release=lambda: None,
+        notices=warnings,
+        fresh=True,
+    )
+
+
+def _owners(records: Iterable[str]) -> set[str]:
+    return {record.partition("/")[0] for record in records}
 
 
 def _selections(plans: Sequence[ReadPlan | Dropped]) -> Iterator[tuple[str, ComponentSelection]]:

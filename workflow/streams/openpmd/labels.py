@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -14,6 +14,23 @@ from workflow.errors import DataError
 from workflow.types import Dimension, Frame, Member
 
 LABEL = "billowLabel"
+SECONDARY = "billowSecondary"  # the meshes and species that secondary streams added to an output
+SECONDARY_VERSION = 1
+
+
+def encode_secondary(names: Collection[str]) -> str:
+    """Return the value of the attribute `SECONDARY`."""
+    return json.dumps({"version": SECONDARY_VERSION, "names": sorted(names)})
+
+
+def decode_secondary(text: object) -> frozenset[str]:
+    """Invert `encode_secondary`. An output without the attribute has no such names."""
+    if not isinstance(text, str):
+        return frozenset()
+    try:
+        return frozenset(json.loads(text)["names"])
+    except (ValueError, KeyError, TypeError) as e:
+        raise DataError(f"The attribute {SECONDARY} is damaged: {text!r}.") from e
 
 
 def check_parameters(parameters: Mapping[str, Any]) -> dict[str, float]:

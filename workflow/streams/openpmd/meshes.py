@@ -99,13 +99,23 @@ class Lattice:
 
 
 class Meshes:
-    """The meshes of one iteration."""
+    """The meshes of one iteration.
 
-    def __init__(self, contents: Contents) -> None:
+    Args:
+        contents: Its records.
+        main_box: Any box of the main stream, if these boxes divide a secondary stream's meshes.
+    """
+
+    def __init__(self, contents: Contents, main_box: Box | None = None) -> None:
         self.contents = contents
+        self._is_joined = main_box is not None
+        self._main_spacing_m: tuple[float, ...] = ()
         self._lattices: dict[str, Lattice | None] = {}
         self._sharing: dict[str, tuple[bool, bool]] = {}  # `is_divided` and `is_per_box`
         self._volume: float | None = None  # volume of the domain that the boxes partition
+        if main_box and main_box.domain and main_box.domain.spacing_m:
+            self._main_spacing_m = main_box.domain.spacing_m
+            self._volume = math.prod(main_box.domain.shape) * math.prod(self._main_spacing_m)
 
     def lattice(self, component: str) -> Lattice | None:
         """Return a component's geometry, or None if it is not on a spatial grid."""
@@ -136,9 +146,16 @@ class Meshes:
         grids = {
             c.partition("/")[0]: self.lattice(c) for c in components if self.contents.is_mesh(c)
         }
-        if len({grid.spacing for grid in grids.values() if grid}) < 2:
+        lattices = [grid for grid in grids.values() if grid]
+        if len({grid.spacing for grid in lattices}) < 2 and all(map(self._is_like_main, lattices)):
             return {}
         return {mesh: grid.domain().dimensions() for mesh, grid in grids.items() if grid}
+
+    def _is_like_main(self, lattice: Lattice) -> bool:
+        if not self._main_spacing_m:
+            return True
+        pairs = zip(lattice.domain().spacing_m, self._main_spacing_m, strict=False)
+        return all(math.isclose(own, main, rel_tol=SLACK) for own, main in pairs)
 
     def is_divided(
         self, lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None
@@ -191,13 +208,9 @@ class Meshes:
             return lattice.span(start, box.extent[::-1]), lattice
         if lattice is not None and (span := _same_region(lattice, box)) is not None:
             return span, lattice
-        if per_box:
-            if box.tile:
-                raise DataError(
-                    f"{component} has one row per rank and cannot be tiled. Remove source.tiles."
-                )
-            return ((box.index, *(0,) * (len(shape) - 1)), (1, *shape[1:])), True
         mesh = component.split("/")[0]
+        if per_box or (self._is_joined and OFF_GRID.get(mesh, ("",))[0] == RANK):
+            return _row(component, shape, box, len(boxes)), True
         if (len(boxes) > 1 or box.tile) and mesh not in OFF_GRID:
             self.contents.notice(
                 f"shared {mesh}",
@@ -205,6 +218,19 @@ class Meshes:
                 "gridGlobalOffset do not describe the region that the boxes divide.",
             )
         return ((0,) * len(shape), shape), False
+
+
+def _row(component: str, shape: tuple[int, ...], box: Box, boxes: int) -> Span:
+    """Return a box's row of a mesh that has one for each rank, or one for all."""
+    if box.tile:
+        raise DataError(
+            f"{component} has one row per rank and cannot be tiled. Remove source.tiles."
+        )
+    if shape[0] not in (1, boxes):
+        raise DataError(
+            f"no matching box: {component} has {shape[0]} rows, but the main stream {boxes} boxes"
+        )
+    return (box.index % shape[0], *(0,) * (len(shape) - 1)), (1, *shape[1:])
 
 
 def _same_region(lattice: Lattice, box: Box) -> Span | None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, TypeVarTuple
 from workflow.arrays.ranges import Draw
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
 from workflow.process.helper import HelperLost, HelperProcess
+from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.readers.held import require_released
@@ -298,6 +299,16 @@ class ProxyArrival:
     ) -> list[Frame | Dropped]:
         """See `Iteration.read`. The frames' arrays are views of shared memory."""
         return self._holder().call(ReaderService.read, boxes, records, draw)
+
+    def read_joined(
+        self,
+        main: MainOutput,
+        boxes: Sequence[Box],
+        records: Sequence[str],
+        draw: Draw | None = None,
+    ) -> list[Frame | Dropped]:
+        """See `Iteration.read_joined`."""
+        return self._holder().call(ReaderService.read_joined, main, boxes, records, draw)
 
     def copy(self, records: Collection[str] | None = None) -> Layout:
         """See `Iteration.copy`."""

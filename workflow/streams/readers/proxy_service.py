@@ -11,7 +11,7 @@ from workflow.arrays.ranges import Draw
 from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
 from workflow.process.service import Call, Service
-from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
@@ -125,6 +125,12 @@ class ReaderService(Service):
     ) -> ReaderReport[list[Frame | Dropped]]:
         assert self._held is not None
         return self._report(self._held.read(boxes, records, draw))
+
+    def read_joined(
+        self, main: MainOutput, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None
+    ) -> ReaderReport[list[Frame | Dropped]]:
+        assert self._held is not None
+        return self._report(self._held.read_joined(main, boxes, records, draw))
 
     def copy(self, records: Collection[str] | None) -> ReaderReport[Layout]:
         assert self._held is not None

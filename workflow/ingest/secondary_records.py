@@ -1,0 +1,65 @@
+"""Read the records of a secondary stream for the boxes of the main stream.
+
+The main stream's boxes divide these records as if it had written them; see `Iteration.read_joined`.
+An ensemble has its readers do the same, by marking them in the merged output.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, runtime_checkable
+
+from workflow.arrays.ranges import Draw
+from workflow.ingest import chain as chains
+from workflow.protocols import Arrival, Transform
+from workflow.streams.openpmd.iteration import MainOutput, open_layout
+from workflow.streams.openpmd.schema import Layout
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.types import Box, Dropped, Frame
+from workflow.windows import Instant
+
+
+@runtime_checkable
+class Joinable(Protocol):
+    """What the arrivals of all built-in readers offer; see `Iteration`."""
+
+    def copy(self, records: Collection[str] | None = None) -> Layout: ...
+
+    def read_joined(
+        self,
+        main: MainOutput,
+        boxes: Sequence[Box],
+        records: Sequence[str],
+        draw: Draw | None = None,
+    ) -> list[Frame | Dropped]: ...
+
+
+@dataclass(frozen=True)
+class SecondaryOutput:
+    """An open or copied output, with the `interval` of its frames."""
+
+    arrival: Arrival
+    chain: Sequence[Transform]
+    interval: Instant | None
+
+    def copy(self, stream: str, warnings: StreamWarnings) -> SecondaryOutput:
+        """Copy what the chain uses, and the positions that assign its particles to boxes."""
+        assert isinstance(self.arrival, Joinable)
+        used = chains.offered_records(self.chain, self.arrival.offers())
+        records = {*used, *(name.rpartition("/")[0] for name in used if "/" in name)}
+        for owner in {name.partition("/")[0] for name in used}:
+            records |= {f"{owner}/position", f"{owner}/positionOffset"}
+        copied = self.arrival.copy(records.intersection(self.arrival.offers()))
+        return replace(self, arrival=open_layout(copied, stream, warnings))
+
+    def read(
+        self, main: MainOutput, boxes: Sequence[Box], draw: Draw | None = None
+    ) -> list[Frame | Dropped]:
+        """Return a frame for each of some main boxes, with the used records that those lack."""
+        assert isinstance(self.arrival, Joinable)
+        in_main = chains.offered_records(self.chain, main.records)
+        used = chains.offered_records(self.chain, self.arrival.offers())
+        records = [record for record in used if record not in in_main]
+        frames = self.arrival.read_joined(main, boxes, records, draw) if boxes else []
+        return [replace(f, interval=self.interval) if isinstance(f, Frame) else f for f in frames]
