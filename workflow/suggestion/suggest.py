@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from workflow.contract.particle_names import WEIGHTS, likely_weights, motion_components
+from workflow.contract.particle_names import (
+    POSITION_COMPONENT,
+    WEIGHTS,
+    likely_weights,
+    motion_components,
+)
 from workflow.errors import ConfigError, sanitise_text
 from workflow.streams.files.foreign import RECIPE
 from workflow.suggestion.array_ledger import (
@@ -28,7 +32,6 @@ from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
 LR = 0.03  # at the first step
-POSITION = re.compile(r"position/.*|[xyz]|x[123]")
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
 source:
@@ -197,7 +200,7 @@ def _features(
         use = '"transforms.phase_space:PhaseSpace"'
         return f"{{use: {use}, species: {_quote(species)}, change: never}}", [[0, 1, 2]]
     motion, weights = motion_components(units), likely_weights(units)
-    records = [name for name in units if POSITION.fullmatch(name) or name in motion]
+    records = [name for name in units if POSITION_COMPONENT.fullmatch(name) or name in motion]
     records = records or [name for name in units if name not in ("id", weights)] or [*units]
     if signed is not None and signed not in records:
         records.append(signed)

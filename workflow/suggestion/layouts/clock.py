@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 import numpy as np
@@ -13,6 +14,7 @@ from workflow.streams.layouts.times import is_date, reference_s, unit_s
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import (
+    DIMENSIONS,
     OF_OUTPUTS,
     OF_TRAJECTORIES,
     STEP,
@@ -29,8 +31,15 @@ def is_time(name: str, entry: Entry) -> bool:
     by_cf = str(attributes.get("axis")) == "T" or str(attributes.get("standard_name")) == "time"
     if by_cf or is_date(attributes) or is_lead_time(entry):
         return True
+    if _is_along_space(entry):  # such as a profile of the temperature t
+        return False
     key = base_name(name)
     return _names_time(key, entry.values) or (key == "T" and entry.info.dimensions == (key,))
+
+
+def _is_along_space(entry: Entry) -> bool:
+    spatial = "|".join(DIMENSIONS[axis] for axis in "xyz")
+    return any(re.fullmatch(spatial, name, re.I) for name in entry.info.dimensions)
 
 
 def is_lead_time(entry: Entry) -> bool:
@@ -79,6 +88,8 @@ def time_vectors(survey: Survey) -> dict[str, str]:
             continue
         if is_time(name, entry):
             found.setdefault("time", name)
+        elif _is_along_space(entry):
+            continue
         elif STEP.fullmatch(base_name(name)) and _are_steps(np.nan_to_num(entry.values)):
             found.setdefault("step", name)
     if "time" in found and _is_schedule(survey, found["time"]):

@@ -25,7 +25,7 @@ from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.levels import separate_levels
 from workflow.suggestion.layouts.listing import NUMBER, Survey, base_name, take_survey
 from workflow.suggestion.layouts.meshes import refuse_other_mesh, refuse_xdmf_mesh
-from workflow.suggestion.layouts.names import PARTS, TEMPERATURE
+from workflow.suggestion.layouts.names import PARTS, RANK, RANKS_ALONG_AXIS, TEMPERATURE
 from workflow.suggestion.layouts.parameters import add_parameters, confirm_parameters
 from workflow.suggestion.layouts.vtk import prefers_vtk, vtk_draft
 
@@ -214,7 +214,13 @@ def _decide_files(survey: Survey, draft: Draft, layout: SourceLayout) -> None:
 
 
 def _are_parts(survey: Survey, layout: SourceLayout) -> bool:
-    """Return whether files are named after ranks, or cover different regions."""
+    """Return whether files are those of ranks, or cover different regions."""
+    for name in [*survey.arrays, *survey.attributes]:
+        numbers = {listing.number(name) or 0 for listing in survey.listings}
+        if RANK.fullmatch(base_name(name)) and len(numbers) > 1:
+            return True
+        if RANKS_ALONG_AXIS.fullmatch(name) and max(numbers) > 1:
+            return True
     for name in layout.coordinates.values():
         vectors = [
             listing.arrays[name].values for listing in survey.listings if name in listing.arrays

@@ -21,7 +21,7 @@ from workflow.streams.layouts.decoding import coordinate_decoder
 from workflow.streams.layouts.formats import open_store
 from workflow.streams.layouts.store import ArrayInfo, Store
 from workflow.streams.openpmd.step import Span
-from workflow.suggestion.layouts.names import OF_TRAJECTORIES, PARTS, TIME
+from workflow.suggestion.layouts.names import DIMENSIONS, OF_OUTPUTS, OF_TRAJECTORIES, PARTS, TIME
 from workflow.suggestion.layouts.selection import typical_files
 from workflow.types import Array
 
@@ -134,6 +134,8 @@ def take_survey(path: Path, engine: str) -> Survey:
             groups = _numbered(
                 names, _without_time(store, names) if alone else (), in_series=series
             )
+            if groups and _has_other_time_axis(store, names, groups):
+                groups = {}
             numbers = numbers or list(groups)
             numbered = {name for group in groups.values() for name in group.values()}
             shared = {name: name for name in names if name not in numbered}
@@ -173,14 +175,52 @@ def with_members(store: Store, names: Collection[str]) -> list[str]:
 
 def _without_time(store: Store, names: Collection[str]) -> set[str]:
     """Return the arrays whose number may count outputs or trajectories, rather than variables."""
-    shapes = {name: info.shape for name in names if (info := store.info(name))}
-    times = {s[0] for name, s in shapes.items() if len(s) == 1 and TIME.fullmatch(base_name(name))}
+    timed = _time_lengths(store, names)
     heads = {name: WHOLE_NUMBER.split(name.rpartition("/")[2])[0] for name in names}
     return {
         name
         for name, head in heads.items()
-        if not head or OF_TRAJECTORIES.search(head) or times.isdisjoint(shapes[name][:2])
+        if not head or OF_TRAJECTORIES.search(head) or name not in timed
     }
+
+
+def _time_lengths(store: Store, names: Collection[str]) -> dict[str, int]:
+    """Return the number of outputs in each array that has an axis of time."""
+    infos = {name: info for name in names if (info := store.info(name))}
+    vectors = [i for n, i in infos.items() if len(i.shape) == 1 and TIME.fullmatch(base_name(n))]
+    lengths = {info.shape[0] for info in vectors}
+    dimensions = {name for info in vectors for name in info.dimensions}
+    found: dict[str, int] = {}
+    for name, info in infos.items():
+        for axis, length in enumerate(info.shape):
+            declared = info.dimensions[axis] if info.dimensions else ""
+            if re.fullmatch(DIMENSIONS["time"], declared, re.I):
+                is_time = True
+            elif declared and any(dimensions):
+                is_time = declared in dimensions
+            else:
+                is_time = axis < 2 and length in lengths
+            if is_time:
+                found.setdefault(name, length)
+    return found
+
+
+def _has_other_time_axis(
+    store: Store, names: Collection[str], groups: Mapping[str, Mapping[str, str]]
+) -> bool:
+    """Return whether the outputs lie along an axis of a larger array than the numbered ones.
+
+    The numbers then belong to the names of variables, as in the metric tensor g11 to g33.
+    """
+    numbered = {name for group in groups.values() for name in group.values()}
+    heads = [template.partition(NUMBER)[0] for template in next(iter(groups.values()))]
+    if any(OF_OUTPUTS.search(head) or OF_TRAJECTORIES.search(head) for head in heads):
+        return False
+    sizes = {name: math.prod(info.shape) for name in names if (info := store.info(name))}
+    outputs = _time_lengths(store, names)
+    per_output = {name: sizes[name] / max(1, outputs.get(name, 1)) for name in sizes}
+    largest = max(per_output[name] for name in numbered)
+    return any(per_output[name] >= max(2, largest) for name in outputs.keys() - numbered)
 
 
 def _numbered(

@@ -3,7 +3,7 @@
 import re
 
 TIME = re.compile(
-    r"t|ts|tt|times?|x?time_?(counter|s|values?|whole)?|t-coordinate|"
+    r"t|ts|tt|times?|x?time_?(counter|s|values?|whole)?|t-coordinate|t(ime)?_?(array|vec(tor)?)|"
     r"(sim|simulation|physical|current|valid|model|ocean|solution|elapsed)[_ ]?times?",
     re.I,
 )
@@ -21,6 +21,8 @@ OF_TRAJECTORIES = re.compile(
 )
 OF_OUTPUTS = re.compile(r"(step|iter\w*|cycle|snap\w*|out\w*|frame|time|\bt)s?\W?_?$", re.I)
 PARTS = re.compile(r"(level|lev|block|patch|rank|proc|domain|species|type)\W?_?$", re.I)
+RANK = re.compile(r"(my|mpi)?_?(rank|pe|proc)(_?id)?|pe_[xyz]ind", re.I)  # of a file's writer
+RANKS_ALONG_AXIS = re.compile(r"N[XYZ]PE")  # of BOUT++, which writes a file per rank
 VARIANT = r"([_-].*|[cfuvtgh]|[cf]aa|s|dim)?"  # as in x_stag or xc
 DIMENSIONS = {
     "time": r"n?t|times?|frames?|records?|snapshots?|time_.*|.*_time",
@@ -50,10 +52,6 @@ POSITION = re.compile(
 CELLS = re.compile(
     r"cells|conn\w*|topology|triangles|elements|volumes|faces|tets|quads|\w*face_nodes", re.I
 )
-RECORDS = {
-    "velocity": re.compile(r"v|vel|velocit(y|ies)", re.I),
-    "id": re.compile(r"ids?|identifier|tag|particle_?ids?", re.I),
-}
 ONE_POSITION = re.compile(
     r"(?:coord_?|pos(?:ition)?_?|\w*node_?)?([xyz])(?:_?coord|cell)?|x([123])", re.I
 )

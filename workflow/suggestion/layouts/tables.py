@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from workflow.contract import particle_names
 from workflow.suggestion.layouts.axes import MOST, coordinate_vectors, named_roles
 from workflow.suggestion.layouts.clock import is_track
 from workflow.suggestion.layouts.draft import BY_NAME, Draft, declare
@@ -18,7 +19,6 @@ from workflow.suggestion.layouts.names import (
     ONE_POSITION,
     OTHER_POSITION,
     POSITION,
-    RECORDS,
 )
 
 SCALED = "the positions are fractions of the box, not lengths"
@@ -40,7 +40,6 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
     arrays, largest = survey.arrays, survey.arrays[main]
     vectors = coordinate_vectors(arrays)
     by_axis = {(_position_axis(n), e.shape): n for n, e in arrays.items()}
-    momenta = {e.shape for n, e in arrays.items() if base_name(n).lower() in ("px", "p1", "ux")}
     rank = {
         n: (_position_axis(n) != "x", bool(OTHER_POSITION.fullmatch(base_name(n)))) for n in arrays
     }
@@ -54,7 +53,7 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
         partner = by_axis.get(("y", entry.shape)) if _position_axis(name) == "x" else None
         columns = partner and len(free) == 1 and not {name, partner} <= vectors.keys()
         if _position_axis(name) == "x" and len(free) == 1 and name not in vectors:
-            columns = columns or entry.shape in momenta  # of a 1-D simulation
+            columns = columns or _has_motion(entry, free[0], arrays)
         stacked = POSITION.fullmatch(key) and len(free) == 2 and entry.shape[free[1]] in (2, 3)
         if (columns or stacked) and entry.info.dtype.kind == "f":
             count = entry.shape[free[0]]
@@ -67,6 +66,16 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
     roles = named_roles(largest, arrays)
     axes = [role if role in ("time", "trajectory", "point") else "component" for role in roles]
     return (main, axes) if "point" in roles else None
+
+
+def _has_motion(x: Entry, axis: int, arrays: Mapping[str, Entry]) -> bool:
+    """Return whether positions are those of a 1-D simulation's particles, and not of its cells."""
+    beside = [base_name(name) for name, entry in arrays.items() if entry.shape == x.shape]
+    motion = particle_names.motion_components(beside)
+    steps = np.diff(x.values.real.astype(np.float64), axis=axis)
+    if (steps >= 0).all() or (steps <= 0).all():
+        return any(map(particle_names.SELDOM_A_FIELD.fullmatch, motion))
+    return bool(motion)
 
 
 def _position_axis(name: str) -> str:
@@ -123,11 +132,11 @@ def _record(name: str, entry: Entry, axes: Sequence[str], has_position: bool) ->
     key = base_name(name)
     if (axis := _position_axis(name)) and not has_position:
         return f"position/{axis}"
-    if re.fullmatch("v[xyz]", key):
-        return f"velocity/{key[1]}"
-    if RECORDS["id"].fullmatch(key):
+    if component := particle_names.VELOCITY_COMPONENT.fullmatch(key):
+        return f"velocity/{component[1]}"
+    if particle_names.IDENTIFIER.fullmatch(key):
         return "id" if _is_unique(entry, axes) else "label"
-    return "velocity" if RECORDS["velocity"].fullmatch(key) and "component" in axes else ""
+    return "velocity" if particle_names.VELOCITY.fullmatch(key) and "component" in axes else ""
 
 
 def _add_cells(survey: Survey, draft: Draft, cells: Sequence[str], dimensions: int) -> None:
