@@ -154,7 +154,7 @@ class PlasmaSurvey:
             events[-1][1].update(self._grown(frames[0], bz))
             if self._pictured:
                 plane = bz[len(bz) // 2] if bz.ndim > 2 else bz
-                x, y = _cells(plane.shape[1], "x"), _cells(plane.shape[0], "y")
+                x, y = map(_cells, plane.shape[::-1], frames[0].box.axes)
                 events.append(
                     (EVENT, encode_thumbnail("field", "", "T", _reduced(plane), x=x, y=y))
                 )
@@ -170,7 +170,7 @@ class PlasmaSurvey:
         except DataError as e:
             self._missing["density"] = str(e)
             return []
-        x, y = _cells(nx, "x"), _cells(ny, "y")
+        x, y = map(_cells, (nx, ny), frames[0].box.axes)
         picture = encode_thumbnail("density", f"of {self._kind}", "n / mean n", density, x=x, y=y)
         return [(EVENT, picture)]
 

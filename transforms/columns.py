@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from transforms.records import real_particle_si, weighting_of
+from workflow.contract import ArrayMeaning, DataContract
 from workflow.contract.particle_names import WEIGHTS
 from workflow.errors import ConfigError
 from workflow.types import Frame
@@ -60,6 +61,9 @@ class Columns:
 
     def units(self) -> Mapping[str, str]:
         return {self.name: f"{', '.join(self.records)} [SI]"}
+
+    def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
+        return {self.name: ArrayMeaning(source.channels(self.needs()))}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         weighting = weighting_of(frame, self.species)

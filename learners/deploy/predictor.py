@@ -30,6 +30,7 @@ from workflow.abilities.model_abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.abilities.ragged import refuse_collating
 from workflow.abilities.transform_abilities import Unrolls, augments, supports
 from workflow.arrays import stored
+from workflow.contract.cloud_columns import CloudColumns
 from workflow.errors import CheckpointError, DataError
 from workflow.process.recipes import channel_scale
 from workflow.protocols import Transform
@@ -159,7 +160,10 @@ class Predictor:
                 return run()
 
     def vortex_score(self, outputs: Arrays) -> float | None:
-        """Return the vortex score of the clouds among the results of `predict`, if any."""
+        """Return the vortex score of the momenta among the results of `predict`, if any."""
+        known = self.contract.arrays.get(self._cloud)  # the oldest exports describe no arrays
+        if known is not None and not CloudColumns(known.channels).are_momenta:
+            return None
         clouds = outputs.get(self._cloud)
         return None if clouds is None or clouds.ndim < 2 else vortex_score(clouds)
 

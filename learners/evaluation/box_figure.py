@@ -24,7 +24,7 @@ TRUTH, DRAWS = "#b9c0ca", ("#0067b0", "#d95f02", "#00835c")
 SPECTRA = ("#1c2330", "#a8408a", "#7a6a00")
 ALONG_FLOW = 0.1  # a detector with a smaller x component sees neither flow approach
 FREQUENCY_LABELS = {"omega_pe": r"$\omega\,/\,\omega_{pe}$", "rad/s": r"$\omega$ [rad/s]"}
-FLOW_LABEL = "$u_x$ [$m_e c$]"
+FLOW_LABEL = "$u_x$ [$m c$]"
 
 
 def typical_boxes(results: Sequence[BoxResult]) -> list[BoxResult]:

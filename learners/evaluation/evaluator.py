@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +31,19 @@ from learners.evaluation.predictors import (
     Scaler,
 )
 from learners.evaluation.regions import UNKNOWN, region_sort_key, regions
-from learners.evaluation.results import COLUMNS, INVERSION_COLUMNS, BoxResult, Row, own_iteration
+from learners.evaluation.results import (
+    COLUMNS,
+    INVERSION_COLUMNS,
+    BoxResult,
+    Headings,
+    Row,
+    headings,
+    own_iteration,
+    scored_columns,
+    with_column_names,
+)
 from workflow.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
+from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.protocols import Normaliser
 from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample, SpectrumAxis
@@ -39,19 +51,20 @@ from workflow.utils.csv_cells import write_table
 
 WINDOWS = 5  # number of simulation-time windows
 ALL = "all"
-SHOWN = 256  # electrons kept per box for plots
+SHOWN = 256  # particles kept per box for plots
 EXPLAINED = """\
 Over all {draws} draws of every box, and all boxes. The autoencoder, the box mean and the Gaussian
-are computed from other electrons than they are compared with.
+are computed from other particles than they are compared with.
 """
 MEANINGS = {  # by the metric whose column they explain
     "direction": "direction: fraction of draws whose mean u_x has the true sign, if there is flow.",
-    "chamfer": "Chamfer, W1, W2: distances between momenta, as clouds and per component [m_e c].",
+    "chamfer": "Chamfer: distance between the momenta as clouds [m c].",
+    "w1_x": "W1, W2: distances between the distributions of {labels}.",
     "crps_x": "CRPS: W1 minus half the W1 between draws, which does not reward overconfidence.",
-    "spectrum_square": "spectrum: root mean square error of the predicted spectra [ln].",
-    "covered": "covered: how often the true mean and spread of the momenta lie in the draws' "
+    "spectrum_square": "spectrum: root mean square error of the predicted spectra.",
+    "covered": "covered: how often the true mean and spread of a column lie in the draws' "
     "central interval (nominal coverage: {nominal:.0%}).",
-    "width": "width: size of that interval for the mean u_x [m_e c].",
+    "width": "width: size of that interval for the mean {first}.",
 }
 HALVED = """\
 There is only one draw of each box, so these three and the sampling floor use its two halves. This
@@ -62,10 +75,10 @@ Validation samples lie between training outputs of the same boxes, so errors and
 worse on another simulation; check that with --on.
 """
 INVERSION = """\
-counter-streaming error: mean absolute error, in percentage points, of a draw's share of electrons
+counter-streaming error: mean absolute error, in percentage points, of a draw's share of particles
 that oppose its majority, in the {mixed} boxes where the true share is above 1%; then that of each
 box's mean over its draws. vortex AUC: how often a vortex box has a higher vortex score than a bulk
-box. It needs boxes of both regions, and the box's own electrons show what is attainable.
+box. It needs boxes of both regions, and the box's own particles show what is attainable.
 """
 UNPLACED = """\
 The region of {count} of {total} boxes is unknown: {why}.
@@ -78,13 +91,18 @@ PER_QUANTITY = [f"{score} {name}" for score in ("crps", "covered") for name in m
 PER_BOX = ["crps_y", "crps_z", "counter_error", "counter_error_of_mean", "vortex_score"]
 
 
-def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
+def compute_errors(
+    guess: Prediction, sample: Sample, cloud: str, columns: CloudColumns = MOMENTA
+) -> Row:
     """Return all error metrics of one prediction, with NaN for those that do not apply.
 
     A prediction that is not finite has an infinite error.
     """
     found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY, *PER_BOX], float("nan"))
-    if guess.clouds is not None:
+    count = scored_columns(columns, sample.arrays[cloud].shape[1])
+    keys = [metrics.column_key(i) for i in range(count)]
+    found |= {f"{score}_{key}": math.nan for score in ("w1", "w2", "crps") for key in keys}
+    if guess.clouds is not None and columns.are_momenta:
         errors = metrics.counter_errors(guess.clouds, sample.arrays[cloud])
         found["counter_error"], found["counter_error_of_mean"] = errors
         found["vortex_score"] = vortex_score(guess.clouds)
@@ -92,17 +110,18 @@ def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
         found |= {n: math.inf for n in found if n.startswith(("chamfer", "w1", "w2", "crps"))}
         found |= {n: 0.0 for n in found if n.startswith(("direction", "covered"))}
     elif guess.clouds is not None:
-        drawn, truth = guess.clouds[..., :3], sample.arrays[cloud][:, :3]
-        found["direction"] = metrics.direction_accuracy(drawn, truth)
-        found["chamfer"] = float(metrics.chamfer(drawn, truth).mean())
-        for i, axis in enumerate(metrics.AXES[: truth.shape[1]]):
+        drawn, truth = guess.clouds[..., :count], sample.arrays[cloud][:, :count]
+        if columns.are_momenta:  # other columns may differ in their units
+            found["direction"] = metrics.direction_accuracy(drawn, truth)
+            found["chamfer"] = float(metrics.chamfer(drawn, truth).mean())
+        for i, axis in enumerate(keys):
             ours, true = drawn[..., i], truth[:, i]
             for power in (1, 2):
                 found[f"w{power}_{axis}"] = float(metrics.wasserstein(ours, true, power).mean())
             found[f"crps_{axis}"] = float(crps(quantiles(ours), quantiles(true)).mean())
-        found |= metrics.quantity_scores(drawn, truth)
+        found |= metrics.quantity_scores(drawn, truth, count)
         found["covered"], found["width"] = (
-            metrics.coverage(drawn, truth),
+            metrics.coverage(drawn, truth, count),
             metrics.interval_width(drawn),
         )
     if guess.spectra:
@@ -113,7 +132,11 @@ def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
 
 
 def evaluate_predictors(
-    samples: Sequence[Sample], named: Mapping[Key, str], guessers: Sequence[Predictor], cloud: str
+    samples: Sequence[Sample],
+    named: Mapping[Key, str],
+    guessers: Sequence[Predictor],
+    cloud: str,
+    columns: CloudColumns = MOMENTA,
 ) -> Iterator[tuple[Sample, Prediction, list[Row]]]:
     """Yield (sample, first predictor's prediction, one error row per non-empty prediction)."""
     for sample in samples:
@@ -131,7 +154,7 @@ def evaluate_predictors(
             sample,
             guesses[0],
             [
-                {**about, "of": guesser.name, **compute_errors(guess, sample, cloud)}
+                {**about, "of": guesser.name, **compute_errors(guess, sample, cloud, columns)}
                 for guesser, guess in zip(guessers, guesses, strict=True)
                 if guess.clouds is not None or guess.spectra
             ],
@@ -151,32 +174,35 @@ def mean(rows: Sequence[Row], names: Iterable[str] = COLUMNS) -> Row:
     return found
 
 
-def by_region(rows: Sequence[Row]) -> list[Row]:
+def by_region(rows: Sequence[Row], scores: Headings = COLUMNS) -> list[Row]:
     """Return one row per region and predictor."""
     names = sorted({row["region"] for row in rows}, key=region_sort_key)
     return [
-        {"region": region, "boxes": len(part), "of": who, **mean(part)}
+        {"region": region, "boxes": len(part), "of": who, **mean(part, scores)}
         for region in dict.fromkeys([*names, ALL])
         for who, part in _by_predictor([r for r in rows if region in (ALL, r["region"])])
     ]
 
 
-def by_time(rows: Sequence[Row], windows: int = WINDOWS) -> list[Row]:
+def by_time(rows: Sequence[Row], windows: int = WINDOWS, scores: Headings = COLUMNS) -> list[Row]:
     """Return one row per simulation-time window and predictor."""
     times = np.array(sorted({row["iteration"] for row in rows}))
     return [
-        {"iterations": f"{w[0]} to {w[-1]}", "boxes": len(part), "of": who, **mean(part)}
+        {"iterations": f"{w[0]} to {w[-1]}", "boxes": len(part), "of": who, **mean(part, scores)}
         for w in np.array_split(times, min(windows, len(times)))
         for who, part in _by_predictor([r for r in rows if w[0] <= r["iteration"] <= w[-1]])
     ]
 
 
-def by_quantity(rows: Sequence[Row]) -> list[Row]:
+def by_quantity(rows: Sequence[Row], columns: int = 3) -> list[Row]:
     """Return each predictor's CRPS and coverage of the means and spreads, formatted as text."""
     found = []
     for score, form in (("crps", ".2g"), ("covered", ".0%")):
         for who, part in _by_predictor(rows):
-            means = {n: np.mean([row[f"{score} {n}"] for row in part]) for n in metrics.QUANTITIES}
+            means = {
+                n: np.mean([row.get(f"{score} {n}", math.nan) for row in part])
+                for n in metrics.quantities(columns)
+            }
             cells = {
                 n: f"{value:{form}}" if not np.isnan(value) else "" for n, value in means.items()
             }
@@ -213,7 +239,7 @@ def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
         yield who, [row for row in rows if row["of"] == who]
 
 
-def markdown(rows: Sequence[Row], columns: Mapping[str, tuple[str, str]] = COLUMNS) -> str:
+def markdown(rows: Sequence[Row], columns: Headings = COLUMNS) -> str:
     """Format rows as a Markdown table, omitting the metrics in `columns` that have no values."""
     there = [n for n in columns if not all(np.isnan(row.get(n, np.nan)) for row in rows)]
     plain = [name for name in rows[0] if name not in columns]
@@ -238,7 +264,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
 
 
 def halves(samples: Sequence[Sample], cloud: str) -> tuple[list[Sample], list[Sample]]:
-    """Return the samples twice, with disjoint random halves of their electrons."""
+    """Return the samples twice, with disjoint random halves of their particles."""
     rng = np.random.default_rng(0)
     found: tuple[list[Sample], list[Sample]] = ([], [])
     for sample in samples:
@@ -248,7 +274,7 @@ def halves(samples: Sequence[Sample], cloud: str) -> tuple[list[Sample], list[Sa
 
 
 class Evaluation:
-    """Evaluate a checkpoint on unseen samples. `billow evaluate` loads this class by name.
+    """Evaluate a checkpoint on unseen samples.
 
     Args:
         samples: Samples to evaluate, not normalised.
@@ -258,11 +284,12 @@ class Evaluation:
         moments: The normaliser's statistics.
         draws: Clouds to sample per box.
         seed: Seed for building the network and for sampling.
-        again: The same boxes with resampled electrons, to measure the noise floor. If empty, each
+        again: The same boxes with resampled particles, to measure the noise floor. If empty, each
             box is split in two.
         training: Training samples for the baselines that are fitted.
         replayed: Used if `training` is empty: training samples whose boxes' places are unknown.
         mirrored: The samples may be reflected in u_x, so their flow does not identify regions.
+        columns: Those of the clouds. Only momenta have regions, a direction and vortices.
 
     Raises:
         ConfigError: The model does not support evaluation.
@@ -282,12 +309,16 @@ class Evaluation:
         training: Sequence[Sample] = (),
         replayed: Sequence[Sample] = (),
         mirrored: bool = False,
+        columns: CloudColumns = MOMENTA,
     ) -> None:
         scale = Scaler(normaliser=normaliser, moments=moments)
         self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
         self._samples, self._draws = samples, draws
         self._cloud, spectra = self._trained.cloud, self._trained.spectra
         self._mirrored = mirrored
+        self._columns = columns
+        self._count = scored_columns(columns, samples[0].arrays[self._cloud].shape[1])
+        self._headings = headings(columns, self._count)
         self.regions = self._regions_of(samples)
         self._predictors: list[Predictor] = [self._trained]
         if training:
@@ -304,7 +335,7 @@ class Evaluation:
             self._predictors += [single.as_distribution(samples, column) for single in nearest]
         self._halved = not again
         self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
-        self._informed: list[Predictor] = []  # these see electrons of the box
+        self._informed: list[Predictor] = []  # these see particles of the box
         if supports(model, Reconstructs):
             self._informed.append(AutoencoderPredictor(self._trained, again))
             self._informed += [MomentBaseline(again, self._cloud, spread=s) for s in (False, True)]
@@ -313,6 +344,8 @@ class Evaluation:
         self.seen: list[BoxResult] = []
 
     def _regions_of(self, samples: Sequence[Sample]) -> dict[Key, str]:
+        if not self._columns.are_momenta:
+            return {sample.key: ALL for sample in samples}
         if self._mirrored:
             return {sample.key: UNKNOWN for sample in samples}
         return regions(samples, self._cloud)
@@ -320,8 +353,9 @@ class Evaluation:
     def go(self, on_box: Callable[[int], None]) -> None:
         """Evaluate all samples, calling `on_box` with the number completed after each."""
         rng = np.random.default_rng(0)
-        blind = evaluate_predictors(self._samples, self.regions, self._predictors, self._cloud)
-        informed = evaluate_predictors(self._hidden, self.regions, self._informed, self._cloud)
+        errors_of = partial(evaluate_predictors, cloud=self._cloud, columns=self._columns)
+        blind = errors_of(self._samples, self.regions, self._predictors)
+        informed = errors_of(self._hidden, self.regions, self._informed)
         for i, (sample, guess, rows) in enumerate(blind):
             _, decoded, more = next(informed)
             self.rows += rows + more
@@ -354,15 +388,17 @@ class Evaluation:
     def verdicts(self) -> list[str]:
         """Return one sentence per task of the model, which compares it with the baselines."""
         scored_column = ModelAttributes(self._trained.model).scored_column
-        axis = dict(enumerate(metrics.AXES)).get(scored_column, "x")
-        names = [*COLUMNS, f"crps_{axis}"]
+        if scored_column not in range(self._count):
+            scored_column = 0
+        axis, name = metrics.column_key(scored_column), self._columns.name(scored_column)
+        names = [*self._headings, f"crps_{axis}"]
         means = {who: mean(part, names) for who, part in _by_predictor(self.rows)}
         floor = means[ResamplingPredictor.name][f"w1_{axis}"]
         best_crps = crps_floor(floor, halves=self._halved)
         found = []
         for title, column, predictors, least in (
-            (f"Reconstruction, W1 of u_{axis}", f"w1_{axis}", self._informed[:-1], floor),
-            (f"Inversion, CRPS of u_{axis}", f"crps_{axis}", self._predictors, best_crps),
+            (f"Reconstruction, W1 of {name}", f"w1_{axis}", self._informed[:-1], floor),
+            (f"Inversion, CRPS of {name}", f"crps_{axis}", self._predictors, best_crps),
             ("Spectrum, rms error", "spectrum_square", self._predictors, None),
         ):
             errors = {p.name: means[p.name][column] for p in predictors if p.name in means}
@@ -388,22 +424,32 @@ class Evaluation:
 
         With `brief`, the scores are not broken down by region and time.
         """
-        regional = by_region(self.rows)
+        regional = by_region(self.rows, self._headings)
         present = [name for name in MEANINGS if not all(np.isnan(row[name]) for row in regional)]
         legend = "\n".join([*(MEANINGS[name] for name in present), EXPLAINED])
-        legend = legend.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
-        if brief:
-            parts = [markdown([row for row in regional if row["region"] == "all"])]
+        labels = [self._columns.label(i) for i in range(self._count)]
+        legend = legend.format(
+            draws=self._draws,
+            nominal=metrics.nominal_coverage(self._draws),
+            labels=", ".join(labels),
+            first=labels[0],
+        )
+        are_momenta = self._columns.are_momenta
+        if brief or not are_momenta:
+            parts = [markdown([row for row in regional if row["region"] == ALL], self._headings)]
         else:
-            parts = ["By region:", markdown(regional)]
-            parts += ["By simulation time:", markdown(by_time(self.rows))]
+            parts = ["By region:", markdown(regional, self._headings)]
+        if not brief:
+            times = by_time(self.rows, scores=self._headings)
+            parts += ["By simulation time:", markdown(times, self._headings)]
         legend += HALVED * self._halved
         if self._halved and self._samples[0].member is None:
             legend += SAME_SIMULATION
         if inversion := self.inversion():
             names = {predictor.name for predictor in self._predictors}
-            if table := by_quantity([row for row in self.rows if row["of"] in names]):
-                parts += ["By quantity:", markdown(table)]
+            if table := by_quantity([row for row in self.rows if row["of"] in names], self._count):
+                parts += ["By quantity:", markdown(self.named(table))]
+        if inversion and are_momenta:
             shown = [{n: scores[n] for n in ("of", *INVERSION_COLUMNS)} for scores in inversion]
             parts += ["Inversion:", markdown(shown, INVERSION_COLUMNS)]
             legend += INVERSION.format(mixed=inversion[0]["mixed_boxes"])
@@ -412,18 +458,22 @@ class Evaluation:
             legend += UNPLACED.format(count=unknown, total=len(self.regions), why=why)
         return "\n\n".join([*parts, legend.strip(), *self.verdicts()]) + "\n"
 
+    def named(self, rows: Sequence[Row]) -> list[Row]:
+        """Return rows as the CSV tables have them; see `with_column_names`."""
+        return with_column_names(rows, self._columns, self._count)
+
     def write(self, folder: Path) -> None:
         """Write evaluation.md and the CSV tables."""
         (folder / "evaluation.md").write_text(self.text())
         for name, rows in (
             ("boxes", self.rows),
-            ("regions", by_region(self.rows)),
-            ("times", by_time(self.rows)),
+            ("regions", by_region(self.rows, self._headings)),
+            ("times", by_time(self.rows, scores=self._headings)),
             ("latents", by_box(self.seen)),
             ("inversion", self.inversion()),
         ):
             if rows:
-                write_csv(folder / f"{name}.csv", rows)
+                write_csv(folder / f"{name}.csv", self.named(rows))
 
     def draw(
         self, folder: Path, title: str, axes: Mapping[str, SpectrumAxis] | None = None
@@ -437,9 +487,9 @@ class Evaluation:
         """
         from learners.evaluation import box_figure, plots
 
-        plots.draw_clouds(self.seen, folder / "clouds.png", title)
-        plots.draw_errors(by_time(self.rows, 12), folder / "errors.png", title)
-        if chosen := box_figure.typical_boxes(self.seen):
+        plots.draw_clouds(self.seen, folder / "clouds.png", title, self._columns)
+        plots.draw_errors(by_time(self.rows, 12), folder / "errors.png", title, self._headings)
+        if self._columns.are_momenta and (chosen := box_figure.typical_boxes(self.seen)):
             panels = [box_figure.Panel(box, self._clouds(box.sample)) for box in chosen]
             figure = box_figure.BoxFigure(panels, self._cloud, self._trained.spectra, axes or {})
             figure.save(folder / "boxes.png", title)

@@ -23,7 +23,7 @@ class InversionScores:
             where the true one is above 1 %. An error of 3 percentage points is 0.03.
         counter_error_of_mean: The same error of each box's mean fraction over its draws.
         mixed_boxes: The number of those boxes.
-        crps_x: CRPS of the quantiles of u_x [m_e c].
+        crps_x: CRPS of the quantiles of u_x [m c].
         covered_x: How often the true mean and spread of u_x lie in the draws' central interval;
             see `metrics.nominal_coverage`.
         vortex_auc: The probability that a vortex box has a higher vortex score than a bulk box.

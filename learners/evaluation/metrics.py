@@ -1,7 +1,7 @@
 """Error metrics for predicted particle clouds.
 
-Columns 0 to 2 of a cloud are the electron momentum x, y, z [m_e c]. A prediction consists of one or
-more draws, all of which are scored.
+A prediction consists of one or more draws, all of which are scored. The scores of a flow take
+column 0 for the momentum u_x.
 """
 
 from __future__ import annotations
@@ -18,6 +18,16 @@ STILL = 0.1  # a mean flow below this fraction of the RMS momentum has no direct
 AXES = "xyz"
 QUANTITIES = tuple(f"{kind} u_{axis}" for kind in ("mean", "std") for axis in AXES)
 MOST = 1024  # maximum points per cloud for Chamfer, whose cost is quadratic
+
+
+def column_key(column: int) -> str:
+    """Return what stands for a column in the names of scores: "x", "y", "z", "3", ..."""
+    return AXES[column] if column < len(AXES) else str(column)
+
+
+def quantities(columns: int) -> list[str]:
+    """Return the keys of the entries of a `summary`."""
+    return [f"{kind} u_{column_key(i)}" for kind in ("mean", "std") for i in range(columns)]
 
 
 def wasserstein(a: Array, b: Array, power: int) -> Array:
@@ -97,9 +107,9 @@ def nominal_coverage(draws: int) -> float:
     return inside if inside > 0 else float("nan")
 
 
-def summary(clouds: Array) -> Array:
-    """Return the mean and std of each momentum component of clouds (..., n, f) as (..., 6)."""
-    u = clouds[..., :3].astype(np.float64)
+def summary(clouds: Array, columns: int = 3) -> Array:
+    """Return the mean and std of the first columns of clouds (..., n, f), (..., 2 * columns)."""
+    u = clouds[..., :columns].astype(np.float64)
     return np.concatenate([u.mean(axis=-2), u.std(axis=-2)], axis=-1)
 
 
@@ -109,23 +119,23 @@ def interval(draws: Array) -> tuple[Array, Array]:
     return ordered[beyond - 1], ordered[len(draws) - beyond]
 
 
-def coverage(clouds: Array, truth: Array) -> float:
+def coverage(clouds: Array, truth: Array, columns: int = 3) -> float:
     """Return the fraction of the true `summary` statistics inside the central interval."""
     if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
-    low, high = interval(summary(clouds))
-    of_truth = summary(truth)
+    low, high = interval(summary(clouds, columns))
+    of_truth = summary(truth, columns)
     return float(np.mean((low <= of_truth) & (of_truth <= high)))
 
 
-def quantity_scores(clouds: Array, truth: Array) -> dict[str, float]:
-    """Return "crps <name>" and, given enough draws, "covered <name>" for each of QUANTITIES."""
-    drawn, true = summary(clouds), summary(truth)
+def quantity_scores(clouds: Array, truth: Array, columns: int = 3) -> dict[str, float]:
+    """Return "crps <name>" and, given enough draws, "covered <name>" for each of `quantities`."""
+    drawn, true = summary(clouds, columns), summary(truth, columns)
     scores = {"crps": crps(drawn, true)}
     if nominal_coverage(len(clouds)) > 0:
         low, high = interval(drawn)
         scores["covered"] = (low <= true) & (true <= high)
-    names = [name for name in QUANTITIES if name[-1] in AXES[: truth.shape[1]]]
+    names = quantities(min(columns, truth.shape[1]))
     return {
         f"{score} {name}": float(value)
         for score, values in scores.items()
@@ -134,7 +144,7 @@ def quantity_scores(clouds: Array, truth: Array) -> dict[str, float]:
 
 
 def interval_width(clouds: Array) -> float:
-    """Return the width of the central interval of mean u_x [m_e c], a measure of sharpness."""
+    """Return the width of the central interval of column 0's mean, a measure of sharpness."""
     if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
     low, high = interval(clouds[..., 0].astype(np.float64).mean(axis=1))

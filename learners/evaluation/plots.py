@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 
 from learners.evaluation.regions import region_sort_key
-from learners.evaluation.results import COLUMNS, BoxResult, Row, own_iteration
+from learners.evaluation.results import COLUMNS, BoxResult, Headings, Row, own_iteration
+from workflow.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.monitor.thumbnails import axis_width
 from workflow.monitor.vortex_map import vortex_map
 from workflow.types import Array
 
@@ -18,8 +20,10 @@ BINS = 80
 ERRORS = ("w1_x", "direction", "spectrum_square")
 
 
-def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
-    """Plot u_x, phase space and spectra by region, pooling all late boxes and draws."""
+def draw_clouds(
+    seen: Sequence[BoxResult], path: Path, title: str, columns: CloudColumns = MOMENTA
+) -> None:
+    """Plot the first two columns and spectra by region, pooling all late boxes and draws."""
     pyplot = _pyplot()
     times = np.array([own_iteration(s.sample) for s in seen])
     first = times[times >= np.quantile(times, LATE)].min()
@@ -41,9 +45,10 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
         column[0].hist(truth[:, 0], edges[0], density=True, color="0.75", label="truth")
         if len(drawn):
             column[0].hist(drawn[:, 0], edges[0], density=True, histtype="step", label="drawn")
-        column[0].set(title=name, xlabel="$u_x$ [$m_e c$]", yscale="log")
+        column[0].set(title=name, yscale="log")
+        column[0].set_xlabel(columns.label(0), parse_math=False)
         for axes, cloud, label in zip(column[1:], (truth, drawn), planes, strict=False):
-            _phase_space(axes, cloud, edges, label)
+            _phase_space(axes, cloud, edges, label, columns)
         if late[0].spectra:
             _spectra(column[-1], here)
     grid[0, 0].legend(fontsize=8)
@@ -52,7 +57,7 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     pyplot.close(figure)
 
 
-def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
+def draw_errors(rows: Sequence[Row], path: Path, title: str, headings: Headings = COLUMNS) -> None:
     """Plot each predictor's errors over simulation time."""
     pyplot = _pyplot()
     measures = [m for m in ERRORS if any(np.isfinite(row[m]) for row in rows)]
@@ -63,7 +68,8 @@ def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
             mine = [r for r in rows if r["of"] == who and np.isfinite(r[measure])]
             first = [int(row["iterations"].split()[0]) for row in mine]
             axes.plot(first, [row[measure] for row in mine], ".-", label=who if mine else None)
-        axes.set(title=COLUMNS[measure][0], xlabel="iteration")
+        axes.set_title(headings[measure][0], parse_math=False)
+        axes.set_xlabel("iteration")
     all_axes[0].legend(fontsize=7)
     figure.suptitle(title)
     figure.savefig(path, dpi=100)
@@ -133,18 +139,21 @@ def _pyplot() -> Any:
 
 
 def _edges(clouds: Sequence[Array]) -> list[Array]:
-    """Return bin edges for u_x and u_y that cover nearly all electrons."""
-    u = np.concatenate(clouds)
+    """Return bin edges for two columns that cover nearly all particles."""
+    u = np.concatenate(clouds).astype(np.float64)
     low, high = np.quantile(u, (0.0005, 0.9995), axis=0)
-    beyond = 0.15 * (high - low) + 1e-9
+    beyond = 0.15 * axis_width(low, high)
     return [np.linspace(low[i] - beyond[i], high[i] + beyond[i], BINS) for i in range(len(low))][:2]
 
 
-def _phase_space(axes: Any, cloud: Array, edges: list[Array], label: str) -> None:
+def _phase_space(
+    axes: Any, cloud: Array, edges: list[Array], label: str, columns: CloudColumns
+) -> None:
     from matplotlib.colors import LogNorm
 
     axes.hist2d(cloud[:, 0], cloud[:, 1], edges, norm=LogNorm(), cmap="magma")
-    axes.set(xlabel="$u_x$", ylabel=f"$u_y$, {label}")
+    axes.set_xlabel(columns.label(0), parse_math=False)
+    axes.set_ylabel(f"{columns.label(1)}, {label}", parse_math=False)
 
 
 def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:
@@ -153,5 +162,5 @@ def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:
         truth = np.mean([s.sample.arrays[name] for s in seen], axis=0)
         axes.plot(truth, f"C{i}", lw=1, label=name)
         axes.plot(np.mean([s.spectra[name] for s in seen], axis=0), f"C{i}--", lw=1)
-    axes.set(xlabel="frequency index", ylabel="ln |A|$^2$; dashed: predicted")
+    axes.set(xlabel="frequency index", ylabel="spectrum; dashed: predicted")
     axes.legend(fontsize=7)

@@ -22,6 +22,7 @@ from typing import Any
 
 from transforms.fields import autoregressive_stage
 from workflow.abilities.model_abilities import ModelAttributes
+from workflow.contract.cloud_columns import CloudColumns
 from workflow.contract.extremes import by_channel
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
@@ -39,6 +40,7 @@ from workflow.driver.source.departure import Departure
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.contracts import cloud_columns
 from workflow.ingest.local.trained_chain import may_augment, sample_spacing
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
@@ -346,6 +348,7 @@ class BaseRun(ABC):
         )
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
+        self.validator.previews.columns = self._cloud_columns
         self.validator.rollouts.spacing = self._sample_spacing
         self.validator.rollouts.extremes = self._extremes
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
@@ -367,6 +370,10 @@ class BaseRun(ABC):
         target = ModelAttributes(self.plan.model).target
         contract = self.ingest.in_flight.contract()
         return CellWeights.declared(contract, chain, target, placed=not may_augment(chain))
+
+    def _cloud_columns(self) -> CloudColumns:
+        cloud = ModelAttributes(self.plan.model).cloud
+        return cloud_columns(self.ingest.in_flight.contract(), self.plan.chain, cloud)
 
     def _sample_spacing(self) -> Spacing:
         in_flight = self.ingest.in_flight

@@ -2,8 +2,7 @@
 
     data ──the run's own transforms──▶ samples ──▶ model and baselines ──▶ tables, pictures
 
-Everything runs in the calling process. The metrics come from `learners.evaluation`, which is loaded
-by dotted path like a plug-in.
+Everything runs in the calling process. The metrics come from `learners.evaluation`.
 """
 
 from __future__ import annotations
@@ -14,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from workflow.abilities import ragged
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.spectrum_axes import spectrum_axes
 from workflow.evaluation.trained import TrainedRun, find_trained_run, load_export
 from workflow.evaluation.validation_loss import validation_losses
+from workflow.ingest.contracts import cloud_columns
 from workflow.ingest.local.offline import each_frame
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.unseen_data import Data, as_paths, find_simulations, read_simulations
@@ -190,6 +191,7 @@ def evaluate(
             training=training,
             replayed=() if training else trained.replay_samples(),
             mirrored=not data and trained.may_reverse_flow,
+            columns=cloud_columns(trained.contract(), chain, ModelAttributes(model).cloud),
         )
         evaluation.go(
             lambda done: screen.turn(lambda: f"{done} of {len(samples)} samples evaluated")
@@ -201,4 +203,6 @@ def evaluate(
         first = find_simulations(as_paths(data), chain, config.source.layout)[0] if data else []
         evaluation.draw(folder, config.name, spectrum_axes(chain, first, run, config))
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
-    return {"folder": folder, "boxes": evaluation.rows, "inversion": evaluation.inversion()}
+    named = evaluation.named(evaluation.rows)  # programs may also use the keys by position
+    boxes = [row | own for row, own in zip(evaluation.rows, named, strict=True)]
+    return {"folder": folder, "boxes": boxes, "inversion": evaluation.inversion()}

@@ -28,6 +28,7 @@ from workflow.contract import (
     differences,
     off_grid,
 )
+from workflow.contract.cloud_columns import CloudColumns
 from workflow.contract.comparison import is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
@@ -123,6 +124,15 @@ def with_arrays(source: DataContract, chain: Sequence[Transform]) -> DataContrac
         directions = source.directions[stage.detector :] if supports(stage, HasDetector) else ()
         arrays |= dict.fromkeys(stage.makes(), ArrayMeaning(channels, *directions[:1]))
     return contract
+
+
+def cloud_columns(source: DataContract, chain: Sequence[Transform], cloud: str) -> CloudColumns:
+    """Return the columns of a cloud, if the stage that makes it says what they are."""
+    makers = [stage for stage in chain if cloud in stage.makes() and not abilities.augments(stage)]
+    if not makers or not supports(makers[-1], DescribesArrays):
+        return CloudColumns()
+    meaning = makers[-1].describe_arrays(source).get(cloud)
+    return CloudColumns(meaning.channels if meaning else ())
 
 
 def with_known_units(chain: Sequence[Transform], model: DataContract) -> list[Transform]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from workflow.monitor.thumbnails import SIDE, encode_thumbnail
+from workflow.scoring.domain import axis_name
 from workflow.types import Array
 
 EVENT = "learner/field"  # `step` is the training step
@@ -18,7 +19,7 @@ MAX_POINTS = 256  # of a curve
 
 
 def field_previews(
-    truth: Array, prediction: Array, *, records: Sequence[str]
+    truth: Array, prediction: Array, *, records: Sequence[str], axes: Sequence[str] = ()
 ) -> list[dict[str, Any]]:
     """Return the event fields for each of the first channels.
 
@@ -29,6 +30,7 @@ def field_previews(
         truth: One sample in physical units, of shape (channels, *grid) or (values,).
         prediction: The model's output for it, of the same shape.
         records: What the channels were stacked from.
+        axes: The `Box.axes` of the grid, if they are known.
 
     Raises:
         ValueError: The shapes differ, or the grid has more than three axes.
@@ -44,16 +46,19 @@ def field_previews(
         with np.errstate(all="ignore"):  # a diverged model is reported, not warned about
             panels = np.stack([true, predicted, predicted - true])
             rms = float(np.sqrt(np.mean(np.square(panels[2], dtype=np.float64))))
-        for plane, axes, view in _views(panels, planes=3 if 3 * len(truth) <= MAX_VIEWS else 1):
-            shown = _images(view, axes) if len(axes) == 2 else _curves(view.reshape(3, -1))
+        planes = 3 if 3 * len(truth) <= MAX_VIEWS else 1
+        for plane, along, view in _views(panels, axes, planes=planes):
+            shown = _images(view, along) if len(along) == 2 else _curves(view.reshape(3, -1))
             events.append({"name": name + plane, "value": rms, **shown})
     return events
 
 
-def _views(panels: Array, *, planes: int) -> Iterator[tuple[str, list[str], Array]]:
+def _views(
+    panels: Array, labels: Sequence[str], *, planes: int
+) -> Iterator[tuple[str, list[str], Array]]:
     """Yield a label, the axis names and the values of each view of `panels` (3, *grid)."""
     grid = panels.shape[1:]
-    axes = [axis for axis, cells in zip("zyx"[-len(grid) :], grid, strict=True) if cells > 1]
+    axes = [axis_name(i, len(grid), labels) for i, cells in enumerate(grid) if cells > 1]
     if len(axes) < 3:
         yield "", axes, panels.squeeze()
         return

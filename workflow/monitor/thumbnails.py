@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.monitor.run_stats import sanitise
 from workflow.state.journal import number
 from workflow.types import Array
@@ -126,19 +127,35 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
     )
 
 
+def axis_width(low: Array, high: Array) -> Array:
+    """Return high - low, or for a constant some width on its own scale."""
+    return np.where(high > low, high - low, np.where(high != 0, np.abs(high), 1.0))
+
+
 def momentum_thumbnails(
-    truth: Array, model: Array, *, window: str, way: str, shapes: bool = False
+    truth: Array,
+    model: Array,
+    *,
+    window: str,
+    way: str,
+    shapes: bool = False,
+    columns: CloudColumns = MOMENTA,
 ) -> list[Any]:
-    """Return true and modelled (u_x, u_y) histograms in percent per bin, on shared scales.
+    """Return true and modelled histograms of two columns in percent per bin, on shared scales.
 
     Args:
-        truth: Held-out momenta in m c, of shape (..., k) with k >= 2.
-        model: The model's momenta, in the same layout.
+        truth: Held-out particles, of shape (..., k) with k >= 2.
+        model: The model's particles, in the same layout.
         window: Caption of the first image: the held-out window.
         way: Caption of the second: how the model produced its particles.
         shapes: Remove the mean and the spread of each true cloud (..., particles, k) from both.
+        columns: Name the axes.
     """
-    unit = "standard deviations" if shapes else "m c"
+    if truth.shape[-1] < 2:
+        raise ValueError("a picture of the particles needs two columns")
+    labels = [
+        f"{columns.name(i)} [standard deviations]" if shapes else columns.label(i) for i in (0, 1)
+    ]
     # The squares of values in SI units can leave the range of single precision.
     truth, model = truth.astype(np.float64), model.astype(np.float64)
     if shapes:
@@ -146,7 +163,7 @@ def momentum_thumbnails(
         truth, model = ((cloud - mean) / np.where(spread, spread, 1) for cloud in (truth, model))
     points = [np.reshape(cloud[..., :2], (-1, 2)) for cloud in (truth, model)]
     ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
-    margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)
+    margin = 0.25 * axis_width(*ends)
     (left, bottom), (right, top) = (ends + np.stack([-margin, margin])).tolist()
     shares = []
     for cloud in points:
@@ -154,7 +171,7 @@ def momentum_thumbnails(
             cloud[:, 1], cloud[:, 0], bins=MOMENTUM_BINS, range=[(bottom, top), (left, right)]
         )
         shares.append(100.0 * counts / max(1, len(cloud)))
-    x, y = (f"u_x [{unit}]", left, right), (f"u_y [{unit}]", bottom, top)
+    x, y = (labels[0], left, right), (labels[1], bottom, top)
     high = float(np.max(shares)) or 1.0
     return [
         encode_with_gaps(name, what, "% of particles", share, x=x, y=y, high=high)

@@ -107,13 +107,13 @@ ABOUT = (
     ),
     ChartInfo(
         name="physics/field", title="B_z", unit="", x="iteration",
-        meaning="The out-of-plane magnetic field, which shows the vortices. In 3D, the middle "
-        "plane is shown.",
+        meaning="The magnetic field along z. In 3D, the middle plane is shown.",
         nothing="No image yet.",
     ),
     ChartInfo(
         name="physics/truth", title="True phase space", unit="", x="step",
-        meaning="Particle distribution in u_x and u_y in the latest validation window.",
+        meaning="The distribution of the particles' first two columns in the latest validation "
+        "window.",
         nothing="No validation results yet.",
     ),
     ChartInfo(

@@ -38,9 +38,12 @@ class Finding(NamedTuple):
     evidence: str
 
 
-def axis_name(axis: int, dimensions: int) -> str:
-    """Name an axis of a grid by its place in array order."""
-    return "zyx"[axis - dimensions]
+def axis_name(axis: int, dimensions: int, labels: Sequence[str] = ()) -> str:
+    """Name an axis of a grid by its place in array order, given the `Box.axes` if known."""
+    if len(labels) != dimensions:
+        return "zyx"[axis - dimensions]
+    in_array_order = labels if "r" in labels else labels[::-1]  # modes are stored as (r, z)
+    return in_array_order[axis]
 
 
 @np.errstate(all="ignore")

@@ -63,6 +63,7 @@ class _Output(NamedTuple):
     member: int | None
     values: Array
     labels: Sequence[str]
+    axes: Sequence[str]
 
 
 def domain_settings(
@@ -97,7 +98,8 @@ def domain_settings(
     for axis in np.flatnonzero(is_whole).tolist():
         finding = find_periodicity(frames, axis)
         periodic[axis] = bool(finding.holds)
-        evidence.append(_sentence(f"axis {axis_name(axis, len(patch))}", "periodic", finding))
+        name = axis_name(axis, len(patch), outputs[0].axes)
+        evidence.append(_sentence(f"axis {name}", "periodic", finding))
     if steady or not all(is_whole):
         return DomainSettings(periodic, (), evidence)
 
@@ -167,4 +169,4 @@ def _read(
                     shape = made.arrays[TARGET].shape
                     labels = [channel.label for channel in pipeline.contract.channels(records)]
                     member = made.member.index if made.member else None
-                    yield _Output(member, made.arrays[TARGET], labels)
+                    yield _Output(member, made.arrays[TARGET], labels, made.box.axes)

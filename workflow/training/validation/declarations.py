@@ -35,14 +35,14 @@ class Declarations:
     periodic: bool | Sequence[bool] | None = None
     conserved: Sequence[int] | None = None
 
-    def compare(self, changes: Sequence[Change]) -> DomainReport:
-        """Judge both settings."""
+    def compare(self, changes: Sequence[Change], labels: Sequence[str] = ()) -> DomainReport:
+        """Judge both settings. `labels` are the `Box.axes`."""
         changes = [change for change in changes if change[0].shape == changes[0][0].shape]
-        axes, channels = self._of_axes(changes), self._of_channels(changes)
+        axes, channels = self._of_axes(changes, labels), self._of_channels(changes)
         contradictions = {**axes.contradictions, **channels.contradictions}
         return DomainReport(contradictions, [*axes.unused, *channels.unused])
 
-    def _of_axes(self, changes: Sequence[Change]) -> DomainReport:
+    def _of_axes(self, changes: Sequence[Change], labels: Sequence[str]) -> DomainReport:
         frames = [later for _, later in changes]
         grid = frames[0].shape[1:]
         if self.periodic is None or len(frames) * np.prod(grid) < MIN_EDGE_CELLS * max(grid):
@@ -52,8 +52,9 @@ class Declarations:
         for axis, wraps in enumerate(declared):
             finding = find_periodicity(frames, axis)
             if wraps and finding.holds is False:
+                name = axis_name(axis, len(grid), labels)
                 warning = (
-                    f"{PERIODIC}: the samples are not periodic along {axis_name(axis, len(grid))}: "
+                    f"{PERIODIC}: the samples are not periodic along {name}: "
                     f"{finding.evidence}. Set it to false for that axis. {OF_PARTS}"
                 )
                 return DomainReport({PERIODIC: warning})

@@ -148,14 +148,26 @@ class HeldOutWindows:
             period = 1 if member else _period(len(samples), len(kept))
             self._windows.append(HeldOutWindow(kept, self._offered // period, octave))
         self._offered += 1
-        if self._preselected and member is None:
-            while len(self._windows) > self._limit:
+        self._limit_windows(of_members=member is not None)
+
+    def _limit_windows(self, *, of_members: bool) -> None:
+        while len(self._windows) > self._limit:
+            if self._preselected and not of_members:
                 del self._windows[_most_redundant(self._windows)]
-        elif len(self._windows) > self._limit:
-            self._windows = self._windows[::2]
-            self._stride *= 2
-        if member is not None:
+            else:
+                self._windows = self._windows[::2]
+                self._stride *= 2
+        if of_members:
             self._windows = [self._thinned(window) for window in self._windows]
+
+    def apply_limits(self) -> None:
+        """Let go of restored samples that do not fit, as a resume may have lowered the limits."""
+        fits = all(len(window.samples) <= self._share(self._keep) for window in self._windows)
+        if self.is_fixed or (fits and len(self) <= self._limit):
+            return
+        self._limit_windows(of_members=self.samples()[0].member is not None)
+        room = self._share(self._keep)
+        self._windows = [replace(one, samples=one.select(room)) for one in self._windows]
 
     def _kept_boxes(
         self, samples: Sequence[Sample], turn: int, box: int | None = None

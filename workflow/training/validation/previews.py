@@ -17,6 +17,7 @@ from workflow.abilities.model_abilities import (
     Predicts,
     supports,
 )
+from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.errors import DataError
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
@@ -73,6 +74,7 @@ class FieldPreview(Deferred):
     history: int
     fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
     label: str = ""
+    axes: Sequence[str] = ()  # of the sample's box
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         predicted = method(self.normalisation.gather([self.sample], self.history))
@@ -95,7 +97,7 @@ class FieldPreview(Deferred):
         """Compare two fields of an array, in physical units."""
         try:
             pictures = field_previews(
-                *_fill_invalid_cells(truth, output), records=self.fields[name]
+                *_fill_invalid_cells(truth, output), records=self.fields[name], axes=self.axes
             )
         except ValueError as e:
             return Pictures(problem=f"'{name}': {e}")
@@ -123,6 +125,7 @@ class ParticlePreview(Deferred):
     normalisation: Normalisation
     history: int
     mapped: Sequence[Sample] = ()
+    columns: CloudColumns = MOMENTA
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         output = method(self.normalisation.gather(self.samples, self.history))
@@ -136,7 +139,12 @@ class ParticlePreview(Deferred):
             truth = np.stack([sample[name] for sample in self.samples])
             clouds = self.normalisation.denormalise(name, output["clouds"])
             events += momentum_thumbnails(
-                truth, clouds, window=self.window, way=output["way"], shapes=copied
+                truth,
+                clouds,
+                window=self.window,
+                way=output["way"],
+                shapes=copied,
+                columns=self.columns,
             )
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
             return Pictures(events, problem=str(e))
@@ -168,6 +176,7 @@ class Previews:
 
     Attributes:
         method: The learner method to call, or "" if there are no previews.
+        columns: Returns those of the model's clouds.
     """
 
     def __init__(
@@ -182,6 +191,7 @@ class Previews:
         self._fields = fields
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
+        self.columns: Callable[[], CloudColumns] = lambda: MOMENTA
         self.method = ""
         if fields and supports(learner, PredictingLearner):
             self.method = "predict"
@@ -200,12 +210,22 @@ class Previews:
         chosen = window.select(EVALUATION_SAMPLES)
         samples = [sample.arrays for sample in chosen]
         if not self._fields:
-            mapped = _mapped_samples(windows.samples()) if self._has_clouds else ()
-            return ParticlePreview(window.name, samples, normalisation, windows.history, mapped)
+            columns = self.columns()
+            has_flow = self._has_clouds and columns.are_momenta
+            mapped = _mapped_samples(windows.samples()) if has_flow else ()
+            return ParticlePreview(
+                window.name, samples, normalisation, windows.history, mapped, columns
+            )
         latest = max(chosen, key=lambda sample: sample.iteration)
         label = str(Origin.of(latest))
         return FieldPreview(
-            window.name, latest.arrays, normalisation, windows.history, self._fields, label
+            window.name,
+            latest.arrays,
+            normalisation,
+            windows.history,
+            self._fields,
+            label,
+            latest.box.axes,
         )
 
     def record(self, step: int, pictures: Pictures) -> None:

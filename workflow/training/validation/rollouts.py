@@ -90,7 +90,7 @@ class RolloutRequest(Deferred):
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutResult:
         changes = [*map(self._change, self.survey)]
-        domain = self.declarations.compare(changes)
+        domain = self.declarations.compare(changes, self.preview.axes)
         rollouts = _Rollouts(self, method)
         for frame in chain(*changes):
             rollouts.watch.add_data(frame)

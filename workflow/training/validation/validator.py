@@ -124,7 +124,7 @@ class Validator:
         )
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
-        self._previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
+        self.previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames)
         self.rollouts = RolloutMonitor(model, journal, history)
         self._rolls_out = frames > 0 and TARGET in (fields or ())
@@ -187,9 +187,9 @@ class Validator:
             if comparison is not None:
                 take = partial(self.baselines.recorder(comparison), step)
                 learners.validate(node, comparison.method, executor.keep(comparison), take=take)
-        if self._previews.due():
+        if self.previews.due():
             preview = self._preview_request(normalisation, self.rollouts.periodic_limit())
-            method = self._previews.method
+            method = self.previews.method
             record = partial(self._record_preview, step)
             learners.validate(node, method, executor.keep(preview), kind="preview", take=record)
 
@@ -276,8 +276,8 @@ class Validator:
         comparison = self.baselines.request(self.windows, normalisation, complete=True)
         if comparison is not None:
             calls["scores"] = call(comparison.method, executor.keep(comparison))
-        if self._previews.method:
-            can_use_best = self._rolls_out and self.baselines.takes_state(self._previews.method)
+        if self.previews.method:
+            can_use_best = self._rolls_out and self.baselines.takes_state(self.previews.method)
             if best is not None and (best.step == step or not can_use_best):
                 best = None
             limit = self.rollouts.final_limit(within_s / 4)
@@ -287,7 +287,7 @@ class Validator:
             state = [executor.keep(best.state)] if best else []
             if learners is not None:  # it takes longer than any earlier call
                 call = partial(call, kind="final preview")
-            calls["preview"] = call(self._previews.method, executor.keep(preview), *state)
+            calls["preview"] = call(self.previews.method, executor.keep(preview), *state)
         try:
             results = gather_results(executor, calls, within_s=within_s)
         except Exception:  # `validate` has registered the call, so its handler gets the error too
@@ -318,7 +318,7 @@ class Validator:
 
     def _preview_request(self, normalisation: Normalisation, limit: TimeLimit) -> Deferred:
         """Return the request for pictures. Those of a next-step model come with its rollouts."""
-        preview = self._previews.request(self.windows, normalisation)
+        preview = self.previews.request(self.windows, normalisation)
         if not (self._rolls_out and isinstance(preview, FieldPreview)):
             return preview
         weights = self.baselines.weights()
@@ -330,7 +330,7 @@ class Validator:
         if isinstance(result, RolloutResult):
             self.rollouts.record(step, result, best_step)
             result = result.pictures
-        self._previews.record(step, result)
+        self.previews.record(step, result)
 
     def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[..., None]:
         """Check the samples of a pass that starts now, and return what journals its result."""
@@ -411,6 +411,12 @@ class Validator:
         self._units = int(state.get("units", 0))
         self._unit_moments = {n: np.asarray(a) for n, a in under(UNIT_MOMENTS, state).items()}
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
+
+    def resume_at(self, step: int) -> None:
+        """Fit a restored state to the present settings, such as a longer `evaluate_every`."""
+        self.windows.apply_limits()
+        self._requested = min(self._requested, step // self._config.evaluate_every)
+        self._completed = self._requested
 
     def load_without_samples(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state, except for the windows and their losses."""
