@@ -98,6 +98,12 @@ class Config(ConfigSection):
         """Gradients per step: one per learner, or one per micro-batch with voting or stages."""
         return self.parts if self.reducer.votes or self.learners.stages else self.learners.count
 
+    @property
+    def spare_learners(self) -> int:
+        """How many more learners there are than a step has work for."""
+        copies = self.reducer.redundancy
+        return max(0, self.learners.count - self.parts * copies) if isinstance(copies, int) else 0
+
     def learners_on(self, gpus: float) -> int:
         """Return how many learners start on so many GPUs. The updates do not depend on it."""
         own = self.learners.model_dump(exclude_defaults=True).keys() & {"use", "stages", "attacks"}

@@ -22,8 +22,10 @@ class LearnerRange:
     why: str = ""
 
     def publish(self, folder: Path) -> None:
-        """Write the range for `request_learners`."""
+        """Write the range for `request_learners`, and withdraw a request for another config."""
         with suppress(OSError):  # the journal reports a full disk
+            if self.requested(folder) is None:
+                (folder / REQUEST).unlink(missing_ok=True)
             (folder / RANGE).write_text(json.dumps(asdict(self)))
 
     def requested(self, folder: Path) -> int | None:

@@ -28,6 +28,7 @@ from workflow.abilities import ragged
 from workflow.aliases import canonical_specs
 from workflow.arrays import stored
 from workflow.config.aliases import current_path, old_key
+from workflow.config.loader import Config, load_config
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
@@ -373,6 +374,22 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
             "The weights and replay buffers depend on these settings. Restore them, or "
             "start a new run."
         )
+    _check_added_learners(plan.config, saved)
+
+
+def _check_added_learners(config: Config, saved: LoadedCheckpoint) -> None:
+    """Refuse new learners that would have no micro-batch. A run keeps the spares that it had."""
+    earlier = saved.home / "config.yaml"
+    if not config.spare_learners:
+        return
+    if earlier.exists() and load_config(earlier).learners.count >= config.learners.count:
+        return
+    most = config.learners.count - config.spare_learners
+    raise ConfigError(
+        f"learners.count is {config.learners.count}, but the {config.parts} micro-batches of "
+        f"{saved.path} give work to only {most} learners, and replay.micro_batches cannot change. "
+        f"Use at most {most}, or start a new run from its weights."
+    )
 
 
 def check_continuable(plan: Plan, saved: LoadedCheckpoint) -> None:
@@ -482,10 +499,10 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     data.training.load_state(plain["training"])
     data.ingest.in_flight.resume(position, history=chains.history_length(plan.chain))
     data.ingest.in_flight.load_ordered_state(saved.rest.arrays)
-    if not saved.unfit_samples:
-        return _discard_damaged(data, saved, shards=plan.config.parts)
-    _start_without_samples(data, saved, is_live=is_external_live_stream(plan))
-    return 0
+    if saved.unfit_samples:
+        _start_without_samples(data, saved, is_live=is_external_live_stream(plan))
+    data.validator.resume_at(data.training.steps)
+    return 0 if saved.unfit_samples else _discard_damaged(data, saved, shards=plan.config.parts)
 
 
 def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> None:

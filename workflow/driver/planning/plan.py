@@ -402,6 +402,12 @@ def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
             "rule or learner class allows one gradient per learner. Set learners.count to %d.",
             *(gradients, config.parts, config.parts),
         )
+    if config.spare_learners:
+        log.warning(
+            "learners.count: %d of the %d learners add nothing to a step, which has %d "
+            "micro-batches. Unless they are meant as spares, remove replay.micro_batches.",
+            *(config.spare_learners, config.learners.count, config.parts),
+        )
 
 
 def _optimizer(config: Config, gradients: int) -> Any:
