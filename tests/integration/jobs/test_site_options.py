@@ -86,7 +86,8 @@ def test_options_of_members(site, tmp_path, options, cpus, gpus):
     [
         ("ntasks=8 gres=gpu:4", "SLURM_HINT=nomultithread", "2", EACH),
         ("ntasks-per-gpu=1 gpus=8", "SLURM_EXACT=1 SRUN_CPUS_PER_TASK=1", "4", EACH),
-        ("ntasks-per-node=4 gpus-per-task=1 hint=nomultithread", "SLURM_CPU_BIND=cores", "2", EACH),
+        ("ntasks-per-node=4 gpus-per-node=4 hint=nomultithread", "SLURM_CPU_BIND=cores", "2", EACH),
+        ("ntasks-per-node=4 gpus-per-task=1", "SLURM_CPU_BIND=cores", "4", EACH),
         ("gpus=3 cpus-per-task=4", "OMP_NUM_THREADS=1", "1", "0 0 0 0"),
     ],
 )
