@@ -12,14 +12,13 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
+from workflow.abilities.transform_abilities import Reflects
+from workflow.scoring import lookup
 from workflow.scoring.scores import (
     BOX_MEAN,
-    NEIGHBOURS,
     ONE_GAUSSIAN,
-    best_neighbour_count,
     gaussian_quantiles,
     nearest,
-    quantiles,
 )
 from workflow.types import Array, Key, Sample
 
@@ -27,7 +26,6 @@ LEVELS = 32  # quantiles of each column of a cloud
 GAUSSIAN_POINTS = 256
 STIFF = 1e-2  # ridge penalty, relative to the mean input variance
 MIN_VARIANCE = 1e-30  # keeps the system solvable for constant inputs
-CHOOSING = 1024  # samples, at most, on which the number of neighbours is chosen
 MOST = 4096  # approximate limit on the electrons pooled per region
 
 
@@ -73,6 +71,17 @@ class TrainingSet:
         self.light = np.stack([self.light_of(sample) for sample in training])
         self.shape = np.stack([self.shape_of(sample) for sample in training])
 
+    def look_up(self, mirrors: Sequence[Reflects]) -> lookup.LookUp:
+        """Return the table of these samples and their mirror images."""
+        arrays = [sample.arrays for sample in self.samples]
+        return lookup.LookUp(
+            {name: np.stack([own[name] for own in arrays]) for name in self.spectra},
+            [own[self.cloud] for own in arrays],
+            name=self.cloud,
+            normalise=self._scale.there,
+            mirrors=mirrors,
+        )
+
     def light_of(self, sample: Sample) -> Array:
         """Return the concatenated normalised spectra or histories, (values,)."""
         parts = [self._scale.there(name, sample.arrays[name][None])[0] for name in self.spectra]
@@ -108,9 +117,9 @@ class NearestSampleBaseline:
     def __init__(self, known: TrainingSet) -> None:
         self._known = known
 
-    def as_distribution(self, samples: Sequence[Sample], column: int) -> NeighboursBaseline:
+    def as_distribution(self, column: int, mirrors: Sequence[Reflects]) -> NeighboursBaseline:
         """Return the baseline that draws from several neighbours."""
-        return NeighboursBaseline(self._known, samples, column)
+        return NeighboursBaseline(self._known.look_up(mirrors), column)
 
     def guess(self, sample: Sample, region: str) -> Prediction:
         known = self._known
@@ -125,26 +134,19 @@ class NearestSampleBaseline:
 class NeighboursBaseline:
     """Draw the clouds of the training samples with the nearest spectra, as a distribution.
 
-    Their number is that which gives `samples` the lowest CRPS in `column`.
+    Their number is that which gives the training samples the lowest CRPS in `column`.
     """
 
     name = "nearest training samples"
 
-    def __init__(self, known: TrainingSet, samples: Sequence[Sample], column: int) -> None:
+    def __init__(self, known: lookup.LookUp, column: int) -> None:
         self._known = known
-        scored = samples[:: -(-len(samples) // CHOOSING)]
-        draws = [quantiles(self._nearest(s, NEIGHBOURS)[..., column]) for s in scored]
-        truth = np.stack([quantiles(s.arrays[known.cloud][:, column]) for s in scored])
-        self._count = best_neighbour_count(np.stack(draws, axis=1), truth)[0]
+        self._count = lookup.best_count(known.trial_errors(column))
 
     def guess(self, sample: Sample, region: str) -> Prediction:
-        return Prediction(clouds=self._nearest(sample, self._count))
-
-    def _nearest(self, sample: Sample, count: int) -> Array:
-        known = self._known
-        distances = np.square(known.light - known.light_of(sample)).sum(axis=1)
-        rows = np.argsort(distances, kind="stable")[:count]
-        return np.stack([known.samples[row].arrays[known.cloud] for row in rows])
+        rows, _ = self._known.nearest({name: array[None] for name, array in sample.arrays.items()})
+        clouds = [self._known.cloud(row) for row in rows[0, : self._count].tolist()]
+        return Prediction(clouds=np.stack(clouds), exhaustive=True)
 
 
 class RegionMeanBaseline:

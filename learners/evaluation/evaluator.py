@@ -43,6 +43,7 @@ from learners.evaluation.results import (
     with_column_names,
 )
 from workflow.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
+from workflow.abilities.transform_abilities import Reflects
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.protocols import Normaliser
 from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
@@ -118,8 +119,9 @@ def compute_errors(
             ours, true = drawn[..., i], truth[:, i]
             for power in (1, 2):
                 found[f"w{power}_{axis}"] = float(metrics.wasserstein(ours, true, power).mean())
-            found[f"crps_{axis}"] = float(crps(quantiles(ours), quantiles(true)).mean())
-        found |= metrics.quantity_scores(drawn, truth, count)
+            score = crps(quantiles(ours), quantiles(true), exhaustive=guess.exhaustive)
+            found[f"crps_{axis}"] = float(score.mean())
+        found |= metrics.quantity_scores(drawn, truth, count, exhaustive=guess.exhaustive)
         found["covered"], found["width"] = (
             metrics.coverage(drawn, truth, count),
             metrics.interval_width(drawn),
@@ -290,6 +292,7 @@ class Evaluation:
         replayed: Used if `training` is empty: training samples whose boxes' places are unknown.
         mirrored: The samples may be reflected in u_x, so their flow does not identify regions.
         columns: Those of the clouds. Only momenta have regions, a direction and vortices.
+        mirrors: Those of training, whose images the look-up then knows too.
 
     Raises:
         ConfigError: The model does not support evaluation.
@@ -310,6 +313,7 @@ class Evaluation:
         replayed: Sequence[Sample] = (),
         mirrored: bool = False,
         columns: CloudColumns = MOMENTA,
+        mirrors: Sequence[Reflects] = (),
     ) -> None:
         scale = Scaler(normaliser=normaliser, moments=moments)
         self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
@@ -332,7 +336,7 @@ class Evaluation:
         if self._trained.infers_clouds:
             column = ModelAttributes(model).scored_column
             nearest = [p for p in self._predictors if isinstance(p, NearestSampleBaseline)]
-            self._predictors += [single.as_distribution(samples, column) for single in nearest]
+            self._predictors += [single.as_distribution(column, mirrors) for single in nearest]
         self._halved = not again
         self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
         self._informed: list[Predictor] = []  # these see particles of the box

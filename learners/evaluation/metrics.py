@@ -128,10 +128,12 @@ def coverage(clouds: Array, truth: Array, columns: int = 3) -> float:
     return float(np.mean((low <= of_truth) & (of_truth <= high)))
 
 
-def quantity_scores(clouds: Array, truth: Array, columns: int = 3) -> dict[str, float]:
+def quantity_scores(
+    clouds: Array, truth: Array, columns: int = 3, *, exhaustive: bool = False
+) -> dict[str, float]:
     """Return "crps <name>" and, given enough draws, "covered <name>" for each of `quantities`."""
     drawn, true = summary(clouds, columns), summary(truth, columns)
-    scores = {"crps": crps(drawn, true)}
+    scores = {"crps": crps(drawn, true, exhaustive=exhaustive)}
     if nominal_coverage(len(clouds)) > 0:
         low, high = interval(drawn)
         scores["covered"] = (low <= true) & (true <= high)

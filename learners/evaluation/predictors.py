@@ -35,6 +35,7 @@ class Prediction:
 
     clouds: Array | None = None  # (draws, points, features)
     spectra: Mapping[str, Array] = field(default_factory=dict)  # name -> (frequencies,)
+    exhaustive: bool = False  # the clouds are the whole forecast, and no sample of it
 
 
 class Predictor(Protocol):

@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import ModelAttributes
+from workflow.driver.planning.adapters import build_augmentation
 from workflow.errors import ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
@@ -24,6 +25,7 @@ from workflow.ingest.contracts import cloud_columns
 from workflow.ingest.local.offline import each_frame
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.unseen_data import Data, as_paths, find_simulations, read_simulations
+from workflow.scoring.lookup import spectrum_mirrors
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
@@ -191,6 +193,7 @@ def evaluate(
             training=training,
             replayed=() if training else trained.replay_samples(),
             mirrored=not data and trained.may_reverse_flow,
+            mirrors=spectrum_mirrors(build_augmentation(config, trained.stages)),
             columns=cloud_columns(trained.contract(), chain, ModelAttributes(model).cloud),
         )
         evaluation.go(

@@ -12,7 +12,6 @@ import numpy as np
 from workflow.types import Array
 
 EVALUATION_SAMPLES = 32  # that a learner gathers at once, which bounds its memory
-NEIGHBOURS = 8  # the most training samples that a baseline draws from
 LEVELS = 1024  # of a quantile function
 BOX_MEAN = "box mean"  # names of the baselines that `gaussian_quantiles` computes
 ONE_GAUSSIAN = "one Gaussian"
@@ -28,14 +27,16 @@ def quantiles(values: Array) -> Array:
     return np.sort(values, axis=-1)[..., ranks].astype(np.float64)
 
 
-def crps(draws: Array, truth: Array) -> Array:
+def crps(draws: Array, truth: Array, *, exhaustive: bool = False) -> Array:
     """Return the continuous ranked probability score of draws (draws, ...) for truth (...).
 
     This is the unbiased estimate of E|X - truth| - E|X - X'| / 2, or the absolute error of a single
     draw. Unlike the mean error, it is lowest for the true distribution and not for a collapsed one.
+    `exhaustive` draws are the whole forecast instead of a sample of it, so X' may be X.
     """
     count = len(draws)
-    weights = (2 * np.arange(count) - count + 1) / max(1, count * (count - 1))
+    pairs = count * count if exhaustive else max(1, count * (count - 1))
+    weights = (2 * np.arange(count) - count + 1) / pairs
     spread = np.einsum("i,i...->...", weights, np.sort(draws, axis=0))
     return np.asarray(np.abs(draws - truth).mean(axis=0) - spread)
 
@@ -97,16 +98,6 @@ def nearest(candidates: Array, query: Array, *, excluded: int | None = None) -> 
     if excluded is not None:
         distances[excluded] = np.inf
     return int(distances.argmin())
-
-
-def best_neighbour_count(draws: Array, truth: Array) -> tuple[int, float]:
-    """Return how many of the neighbours (nearest first, ...) give the lowest mean CRPS, and that.
-
-    The count is 1, 2, 4 or 8. Choosing it on the scored samples favours the baseline slightly.
-    """
-    counts = [2**i for i in range(min(len(draws), NEIGHBOURS).bit_length())]
-    score, count = min((float(crps(draws[:count], truth).mean()), count) for count in counts)
-    return count, score
 
 
 def better_baselines(value: float, baselines: Mapping[str, float]) -> list[str]:

@@ -119,8 +119,8 @@ def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     shards = [{"data/u": clouds[[i]] + 0.25, "data/light": flows[[i]]} for i in range(3)]
     searched = [*map(found.search(), [*shards, {}])]
     assert neighbour_score(searched[:1]) == {"nearest spectrum": (0.25 + 0.75 + 4.75) / 3}
-    # Two neighbours enclose each flow but the lowest, which gives them no error.
-    assert neighbour_score(searched) == {"nearest spectrum": pytest.approx(0.25 / 3)}
+    # A shard with one sample has none to leave out, so one neighbour is used.
+    assert neighbour_score(searched) == {"nearest spectrum": pytest.approx(0.25)}
 
 
 def test_a_run_that_began_without_recording_its_times_has_no_phases():

@@ -24,6 +24,7 @@ from workflow.abilities.model_abilities import (
     supports,
     takes_context,
 )
+from workflow.abilities.transform_abilities import Reflects
 from workflow.plugins import parameters_of
 from workflow.protocols import Imagines
 from workflow.scoring import member_scores
@@ -136,6 +137,7 @@ class BaselineMonitor:
         weights: Returns how the cells of a field count.
         spans: The times of the simulations that the validation samples come from.
         replay: Searches the training data, once the run has its replay shards.
+        mirrors: Give that data its mirror images.
     """
 
     def __init__(self, model: object, learner: object, journal: Journal, frames: int = 0) -> None:
@@ -154,6 +156,7 @@ class BaselineMonitor:
         self.weights: Callable[[], CellWeights] = CellWeights
         self.spans = TimeSpans()
         self.replay: ReplaySearch | None = None
+        self.mirrors: Sequence[Reflects] = ()
 
     def due(self) -> bool:
         """Return whether it is time for another comparison."""
@@ -185,7 +188,7 @@ class BaselineMonitor:
 
     def recorder(self, comparison: Comparison) -> Callable[[int, BaselineScores | None], None]:
         """Start any search that a comparison needs. Return what records it with their results."""
-        search = comparison.search() if isinstance(comparison, Posterior) else None
+        search = comparison.search(self.mirrors) if isinstance(comparison, Posterior) else None
         if search is None or self.replay is None:
             return self.record
         arrived: dict[str, Any] = {}
@@ -203,7 +206,9 @@ class BaselineMonitor:
         self, step: int, comparison: Comparison | None, result: BaselineScores | None
     ) -> None:
         """Wait for any search that the final comparison needs, and record it."""
-        search: Search | None = comparison.search() if isinstance(comparison, Posterior) else None
+        search: Search | None = None
+        if isinstance(comparison, Posterior):
+            search = comparison.search(self.mirrors)
         if result is not None and isinstance(comparison, Regression):  # it reads all of replay
             search = comparison.search(result)
         if result is not None and search is not None and self.replay is not None:

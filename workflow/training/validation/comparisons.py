@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from workflow.abilities.context_arrays import without_context
+from workflow.abilities.transform_abilities import Reflects
 from workflow.process.recipes import Deferred
 from workflow.scoring import scores
 from workflow.scoring.scores import better_baselines, quantiles, split_cloud
@@ -153,12 +154,14 @@ class Posterior(_CloudComparison):
 
     spectra: Sequence[str]
 
-    def search(self) -> NeighbourSearch | None:
+    def search(self, mirrors: Sequence[Reflects] = ()) -> NeighbourSearch | None:
         """Return the search of the training data for the nearest `spectra`, if there are any."""
         spectra = [name for name in self.spectra if name in self.samples[0]]
         if not spectra:
             return None
-        return NeighbourSearch(self.samples, self.normalisation, self.cloud, self.column, spectra)
+        return NeighbourSearch(
+            self.samples, self.normalisation, self.cloud, self.column, spectra, mirrors
+        )
 
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
         raw = self._stacked()

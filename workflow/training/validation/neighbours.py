@@ -12,9 +12,11 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from workflow.abilities.transform_abilities import Reflects
 from workflow.runtime.dispatcher import UNLIMITED, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
-from workflow.scoring.scores import NEIGHBOURS, best_neighbour_count, quantiles
+from workflow.scoring import lookup
+from workflow.scoring.scores import quantiles
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array
 
@@ -31,12 +33,14 @@ class Neighbours:
         rows: Their places in `quantiles`, in the same shape.
         quantiles: Of the scored column of those samples, (samples, levels).
         truth: The same of the queries.
+        trial_errors: See `LookUp.trial_errors`.
     """
 
     distances: Array
     rows: Array
     quantiles: Array
     truth: Array
+    trial_errors: Array
 
 
 Found = Mapping[int, Any]  # by shard
@@ -58,6 +62,7 @@ class NeighbourSearch:
     cloud: str
     column: int
     spectra: Sequence[str]
+    mirrors: Sequence[Reflects] = ()
 
     def __call__(self, state: Mapping[str, Array]) -> Neighbours | None:
         """Search the state of a replay shard. Return None if it has no such samples."""
@@ -66,24 +71,26 @@ class NeighbourSearch:
         clouds = state[f"data/{self.cloud}"]
         if not len(clouds):
             return None
-        known = self._features({name: np.asarray(state[f"data/{name}"]) for name in self.spectra})
-        wanted = self._features({n: np.stack([s[n] for s in self.samples]) for n in self.spectra})
-        distances = np.stack([np.square(known - query).sum(axis=1) for query in wanted])
-        nearest = np.argsort(distances, axis=1, kind="stable")[:, :NEIGHBOURS]
+        known = lookup.LookUp(
+            {name: np.asarray(state[f"data/{name}"]) for name in self.spectra},
+            clouds,
+            name=self.cloud,
+            normalise=self.normalisation.normalise,
+            mirrors=self.mirrors,
+        )
+        wanted = {name: np.stack([one[name] for one in self.samples]) for name in self.spectra}
+        nearest, distances = known.nearest(wanted)
         found, rows = np.unique(nearest, return_inverse=True)
         return Neighbours(
-            distances=np.take_along_axis(distances, nearest, axis=1),
+            distances=distances,
             rows=rows.reshape(nearest.shape),
-            quantiles=self._quantiles([clouds[row] for row in found.tolist()]),
+            quantiles=self._quantiles([known.cloud(row) for row in found.tolist()]),
             truth=self._quantiles([sample[self.cloud] for sample in self.samples]),
+            trial_errors=known.trial_errors(self.column),
         )
 
     def score(self, found: Sequence[Neighbours | None]) -> dict[str, float]:
         return neighbour_score(found)
-
-    def _features(self, raw: Arrays) -> Array:
-        parts = [self.normalisation.normalise(name, array) for name, array in raw.items()]
-        return np.hstack([part.reshape(len(part), -1) for part in parts]).astype(np.float64)
 
     def _quantiles(self, clouds: Sequence[Array]) -> Array:
         columns = [np.asarray(cloud)[:, self.column] for cloud in clouds]
@@ -98,10 +105,11 @@ def neighbour_score(found: Sequence[Neighbours | None]) -> dict[str, float]:
     firsts = np.cumsum([0, *(len(part.quantiles) for part in parts)])
     rows = np.hstack([part.rows + first for part, first in zip(parts, firsts, strict=False)])
     distances = np.hstack([part.distances for part in parts])
-    nearest = np.argsort(distances, axis=1, kind="stable")[:, :NEIGHBOURS]
+    count = lookup.best_count(np.sum([part.trial_errors for part in parts], axis=0))
+    nearest = np.argsort(distances, axis=1, kind="stable")[:, :count]
     known = np.concatenate([part.quantiles for part in parts])
     draws = known[np.take_along_axis(rows, nearest, axis=1).T]
-    return {NAME: best_neighbour_count(draws, parts[0].truth)[1]}
+    return {NAME: lookup.lookup_crps(draws, parts[0].truth, count)}
 
 
 class ReplaySearch:
