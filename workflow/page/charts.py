@@ -251,7 +251,7 @@ class ProfileChart(Chart):
 
 
 class ScatterChart(ProfileChart):
-    """One point for each ensemble member, stored in `lines`."""
+    """Separate points, such as one for each ensemble member, stored in `lines`."""
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         return {**super().drawn(low, high, width=width, mean=1), "marks": True, "scatter": True}

@@ -2,7 +2,7 @@
 // The navigation bar, the folded sections and the list of problems. Depends on page.js.
 
 const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
-const UNFOLDED = ["fields", "phase", "ensemble", "physics"]; // at first
+const UNFOLDED = ["fields", "inversion", "phase", "ensemble", "physics"]; // at first
 const links = new Map(); // section -> its link in the navigation bar
 
 // The sections that the user has unfolded stay so when the page reloads, as it does on a resume.

@@ -17,7 +17,7 @@ from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, intended_outcome, outcome_counts
-from workflow.page import callbacks, fields, members, plasma
+from workflow.page import callbacks, fields, inversion, members, plasma
 from workflow.page.axes import StepProgress
 from workflow.page.charts import (
     Chart,
@@ -437,6 +437,9 @@ class PageState:
     def _field(self, event: Event, t: float) -> None:
         self._changed(fields.add_field(self.charts, event))
 
+    def _inversion(self, event: Event, t: float) -> None:
+        self._changed(inversion.add_inversion(self.charts, event))
+
     def _callback_numbers(self, event: Event, t: float) -> None:
         self._changed(callbacks.add_numbers(self.charts, event))
 
@@ -566,6 +569,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/gpu": PageState._gpu,
     "learner/lr": PageState._learning_rate,
     "learner/field": PageState._field,
+    "learner/inversion": PageState._inversion,
     "validation/baselines": PageState._baselines,
     "validation/members": PageState._member_errors,
     "validation/rollout": PageState._rollout,

@@ -47,6 +47,7 @@ EVENTS = {
     "learner/losses": "The `learners` of a step with their `parts`, `terms` and `busy_s`, if more "
     "than 16 take the collective mean and the step had no fault.",
     "learner/lr": "The learning rate.",
+    "learner/inversion": "A held-out sample's `spectra`, and its true and drawn `shares` by bin.",
     "learner/picture": "A preview of true or modelled particles.",
     "learner/rewound": "No learner had the newest weights, so training returns to saved ones.",
     "link/down": "A link has failed. It has the fields of `link/up`, and `resent_bytes`.",

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from workflow.abilities.model_abilities import (
+    Draws,
     ModelAttributes,
     NamesChannels,
     PredictingLearner,
@@ -19,6 +20,7 @@ from workflow.abilities.model_abilities import (
 )
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.errors import DataError
+from workflow.monitor import inversion_preview
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.monitor.vortex_map import vortex_map
@@ -58,10 +60,12 @@ class Pictures:
     Attributes:
         events: The fields of one journal event per picture.
         problem: Why the output, or the rest of it, cannot be shown.
+        inversion: The fields of an event of `inversion_preview`.
     """
 
     events: Sequence[Mapping[str, Any]] = ()
     problem: str | None = None
+    inversion: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -118,6 +122,7 @@ class ParticlePreview(Deferred):
     """The argument of a learner's `imagine`, which then returns `Pictures`.
 
     They show the phase space of one window's `samples`, and the vortex scores of the `mapped` ones.
+    For a model that draws from `spectra`, they also show its `scored_column` for one sample.
     """
 
     window: str
@@ -126,6 +131,9 @@ class ParticlePreview(Deferred):
     history: int
     mapped: Sequence[Sample] = ()
     columns: CloudColumns = MOMENTA
+    spectra: Sequence[str] = ()
+    scored_column: int = 0
+    labels: Sequence[str] = ()  # of the samples
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         output = method(self.normalisation.gather(self.samples, self.history))
@@ -146,9 +154,29 @@ class ParticlePreview(Deferred):
                 shapes=copied,
                 columns=self.columns,
             )
+            inversion = self._inversion(method, name, truth[..., self.scored_column])
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
             return Pictures(events, problem=str(e))
-        return Pictures(events)
+        return Pictures(events, inversion=inversion)
+
+    def _inversion(
+        self, method: Callable[[Any], Any], cloud: str, truth: Array
+    ) -> dict[str, Any] | None:
+        """Show the sample with the widest distribution, whatever the model makes of it."""
+        spectra = [name for name in self.spectra if np.ndim(self.samples[0].get(name, 0)) == 1]
+        if not spectra:
+            return None
+        widest = int(truth.std(axis=-1, dtype=np.float64).argmax())
+        sample = self.samples[widest]
+        output = method(self.normalisation.gather([sample] * inversion_preview.DRAWS, self.history))
+        draws = self.normalisation.denormalise(cloud, output["clouds"])
+        return inversion_preview.inversion_preview(
+            {name: np.asarray(sample[name]) for name in spectra},
+            truth[widest],
+            draws[..., self.scored_column],
+            column=self.columns.label(self.scored_column),
+            label=self.labels[widest],
+        )
 
     def _vortex_maps(self, method: Callable[[Any], Any] | None, name: str) -> list[Any]:
         if not self.mapped:
@@ -187,7 +215,9 @@ class Previews:
         fields: Mapping[str, Sequence[str]],
         journal: Journal,
     ) -> None:
-        self._has_clouds = ModelAttributes(model).declared_cloud is not None
+        self._attributes = ModelAttributes(model)
+        self._has_clouds = self._attributes.declared_cloud is not None
+        self._spectra = self._attributes.spectra if supports(model, Draws) else None
         self._fields = fields
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
@@ -214,7 +244,15 @@ class Previews:
             has_flow = self._has_clouds and columns.are_momenta
             mapped = _mapped_samples(windows.samples()) if has_flow else ()
             return ParticlePreview(
-                window.name, samples, normalisation, windows.history, mapped, columns
+                window.name,
+                samples,
+                normalisation,
+                windows.history,
+                mapped,
+                columns,
+                spectra=self._spectra or (),
+                scored_column=self._attributes.scored_column,
+                labels=[str(Origin.of(sample)) for sample in chosen],
             )
         latest = max(chosen, key=lambda sample: sample.iteration)
         label = str(Origin.of(latest))
@@ -232,6 +270,8 @@ class Previews:
         """Journal the result of a request."""
         for fields in pictures.events:
             self._journal.write(EVENT if self._fields else LEARNT, step=step, **fields)
+        if pictures.inversion is not None:
+            self._journal.write(inversion_preview.EVENT, step=step, **pictures.inversion)
         if pictures.problem is None:
             return
         if self._fields:

@@ -1,0 +1,52 @@
+"""Encode one sample's spectra, and its true and inferred distribution, as a journal event."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from workflow.monitor.field_previews import MAX_POINTS
+from workflow.monitor.thumbnails import axis_width
+from workflow.types import Array
+
+EVENT = "learner/inversion"  # `step` is the training step
+VERSION = 1
+DRAWS = 2
+BINS = 48
+MAX_SPECTRA = 4
+
+
+def inversion_preview(
+    spectra: Mapping[str, Array], truth: Array, draws: Array, *, column: str, label: str
+) -> dict[str, Any]:
+    """Return the event's fields. Each curve is a pair of lists, x and y.
+
+    Args:
+        spectra: Each of shape (frequencies,), by name.
+        truth: One column of the sample's particles, (particles,).
+        draws: That of the model's clouds, (draws, particles).
+        column: Its name and unit.
+        label: Says where the sample comes from.
+    """
+    low, high = np.float64(truth.min()), np.float64(truth.max())
+    margin = 0.15 * axis_width(np.asarray(low), np.asarray(high))
+    edges = np.linspace(low - margin, high + margin, BINS + 1)
+    centres = (edges[:-1] + edges[1:]) / 2
+    clouds = {"truth": truth} | {f"draw {i}": draw for i, draw in enumerate(draws, start=1)}
+    shares = {name: 100 * np.histogram(one, edges)[0] / len(one) for name, one in clouds.items()}
+    shown = [*spectra.items()][:MAX_SPECTRA]
+    return {
+        "version": VERSION,
+        "label": label,
+        "column": column,
+        "spectra": {name: _curve(np.arange(len(values)), values) for name, values in shown},
+        "shares": {name: _curve(centres, share) for name, share in shares.items()},
+    }
+
+
+def _curve(x: Array, y: Array) -> list[list[float]]:
+    stride = math.ceil(len(x) / MAX_POINTS)
+    return [[float(f"{value:.6g}") for value in values[::stride]] for values in (x, y)]
