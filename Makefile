@@ -1,7 +1,7 @@
 # Everything from a bare machine that has Python 3.11 or later: `make run`, `make test`.
 PYTHON ?= python3
 BIN = .venv/bin
-CONFIG ?= configs/khi-laptop.yaml
+CONFIG ?= configs/first-run.yaml
 # Number of test processes. Use at most one per core: most tests start further processes.
 JOBS ?= 2
 # Tests start hundreds of interpreters, which must be allowed to cache their bytecode.

@@ -7,7 +7,13 @@ from tests.support.command_line import started
 
 pytestmark = [pytest.mark.medium, pytest.mark.no_forks]
 
-EARLY = ("source.producer.first_step=20", "source.producer.last_step=400")  # a shorter simulation
+SMALLER = (
+    "source.ensemble.members=3",
+    "source.producer.last_step=600",
+    "learners.count=2",
+    "learners.schedule.total_iters=30",
+    "validation.evaluate_every=5",
+)
 
 
 def test_it_trains_replaces_a_learner_resumes_and_exports(tmp_path):
@@ -18,13 +24,13 @@ def test_it_trains_replaces_a_learner_resumes_and_exports(tmp_path):
 
     (tmp_path / "my.yaml").write_text(complete("init"))
     kill = "faults=[{at_step: 5, actor: learner-1}]"
-    complete("run", "my.yaml", *EARLY, kill, "limits.max_steps=20", "--out=run")
+    complete("run", "my.yaml", *SMALLER, kill, "limits.max_steps=20", "--out=run")
     first = billow.load_run(tmp_path / "run").summary
     assert (first["training_steps"], first["restarts"], first["frames_lost"]) == (20, 1, 0)
 
     resumed = billow.resume(tmp_path / "run", "limits.max_steps=30", inline=True).summary
     unbroken = billow.run(
-        tmp_path / "my.yaml", *EARLY, "limits.max_steps=30", out=tmp_path / "inline", inline=True
+        tmp_path / "my.yaml", *SMALLER, "limits.max_steps=30", out=tmp_path / "inline", inline=True
     ).summary
     assert resumed["training_steps"] == 30
     assert resumed["weights_digest"] == unbroken["weights_digest"]

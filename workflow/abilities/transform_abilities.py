@@ -139,6 +139,11 @@ class DescribesUnits(Transform, Protocol):
         """Describe the units of its outputs, by name, to users of the trained model."""
 
 
+class Reflects(Transform, Protocol):
+    def reflect(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        """Return the mirror image of a sample's arrays."""
+
+
 class DescribesArrays(Transform, Protocol):
     def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
         """Return the meaning of what it makes or extends, if that is not what it reads."""

@@ -33,6 +33,7 @@ from workflow.driver.ingest import build_ingest
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.monitoring.caches import CacheStarter
 from workflow.driver.phase import Phase
+from workflow.driver.planning.adapters import build_augmentation
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import PretrainedCheck
 from workflow.driver.source import recording, sources
@@ -54,6 +55,7 @@ from workflow.runtime.executor import (
 )
 from workflow.runtime.waits import STALLED_S
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.lookup import spectrum_mirrors
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import LIMITS, Heartbeat
@@ -353,6 +355,7 @@ class BaseRun(ABC):
         self.validator.rollouts.extremes = self._extremes
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
+        baselines.mirrors = spectrum_mirrors(build_augmentation(self.config, self.plan.chain))
 
     def _last_drawn_step(self) -> float:
         """Return the step limit, plus the steps that a comparison of checkpoints draws ahead."""

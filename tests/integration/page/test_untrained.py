@@ -16,7 +16,7 @@ UNTRAINED = (
     "limits.steps_after_end=1",
 )
 # The other examples repeat one of these models.
-EXAMPLES = ("khi-laptop", "khi-inversion", "khi-fields")
+EXAMPLES = ("first-run", "khi-laptop", "khi-inversion", "khi-fields")
 
 
 @pytest.mark.slow
@@ -36,3 +36,8 @@ def test_every_picture_and_score_looks_untrained(tmp_path, name):
     for shown in pictures.keys() & {"model", "vortex_model"}:
         truth = pictures[shown.replace("model", "truth")]
         assert np.nansum(abs(pictures[shown] - truth)) > 0.5 * np.nansum(truth), shown
+
+    inversions = [event["shares"] for event in events if event["event"] == "learner/inversion"]
+    assert bool(inversions) == (name in ("first-run", "khi-inversion"))
+    for shares in inversions:
+        assert np.abs(np.subtract(shares["draw 1"][1], shares["truth"][1])).sum() > 50

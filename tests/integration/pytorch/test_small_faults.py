@@ -82,7 +82,7 @@ def test_a_tuple_written_as_text_is_refused():
 
 def test_check_counts_the_readers_of_a_simulation_that_is_too_large_to_try(capsys, monkeypatch):
     monkeypatch.setattr("workflow.runtime.memory.node_bytes", lambda: 2**36)
-    assert main(["init"]) == 0
+    assert main(["init", "--example=khi-autoencoder"]) == 0
     Path("plasma.yaml").write_text(capsys.readouterr().out)
     assert main(["check", "plasma.yaml", "source.producer.grid=[16384,16384]"]) == 2
     assert "does not fit into memory" in capsys.readouterr().err
