@@ -25,6 +25,7 @@ UNMEASURED = {  # probably a minute or more
     "driver_load",
     "ensemble",
     "feed",
+    "first_run",
     "gpu_model",
     "hosts",
     "inversion",
