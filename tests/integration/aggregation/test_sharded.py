@@ -39,7 +39,9 @@ def test_a_rule_for_each_value_by_itself_is_shared_out_too(run_small):
     assert three.summary["weights_digest"] == one.summary["weights_digest"]
     assert three.summary["training_steps"] > 10
     told, wanted = (run.events("reduce/update")[-1]["guarantee"] for run in (three, one))
-    assert told["spread"] == pytest.approx(wanted["spread"], rel=1e-4, abs=1e-6)
+    assert told["bound"] == pytest.approx(wanted["bound"], rel=1e-4)
+    # The closest gradients are equal, so their spread is rounding error, which depends on the CPU.
+    assert told["spread"] == pytest.approx(wanted["spread"], abs=1e-5)
     assert told == wanted | {name: told[name] for name in ("spread", "likely", "bound")}
     assert three.summary["updates_skipped"] == 0
 
