@@ -119,7 +119,7 @@ class BoxFigure:
             axes.set_ylabel("")
         if self._spectra[1:]:
             grid[0, 0].legend(fontsize=8, frameon=False)
-        grid[int(bool(self._spectra)), 0].legend(fontsize=8, frameon=False, loc="center left")
+        grid[int(bool(self._spectra)), 0].legend(fontsize=8, frameon=False, loc="center")
         if has_draws:
             figure.colorbar(image, ax=grid[-1], label="share", pad=0.01, aspect=12)
         figure.suptitle(f"{title}: late boxes with the median error of their kind")
@@ -158,6 +158,7 @@ class BoxFigure:
             if axis is not None:
                 scale = "log" if omega.min() > 0 else "linear"
                 axes.set(xlabel=FREQUENCY_LABELS[axis.unit], xscale=scale)
+                axes.tick_params(which="minor", labelsize=7)
 
     def _shares(self, flow: Array) -> Array:
         return np.asarray(np.histogram(flow[np.isfinite(flow)], self._edges)[0] / len(flow))
