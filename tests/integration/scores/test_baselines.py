@@ -70,7 +70,7 @@ def inversion(*, is_ambiguous):
     rng = np.random.default_rng(0)
     spectra = rng.lognormal(size=(7, 8))
     with billow.Writer("flow.bp5", spacing=1.0) as writer:
-        for step in range(90 if is_ambiguous else 21):
+        for step in range(280 if is_ambiguous else 21):
             state = step % 7
             sign = rng.choice([-1, 1]) if is_ambiguous else 1
             v = rng.normal(sign * 0.1 * (1 + state), 0.001, 64)
@@ -92,7 +92,7 @@ def inversion(*, is_ambiguous):
     baseline = run(settings, *overrides)["baselines"]["baselines"]["nearest spectrum"]
     assert main(["evaluate", "run", "--draws", "2", "--out", "scores"]) == 0
     with open("scores/inversion.csv") as file:
-        return baseline, {row["of"]: float(row["crps_x"]) for row in csv.DictReader(file)}
+        return baseline, {row["of"]: float(row["crps_e/v"]) for row in csv.DictReader(file)}
 
 
 @pytest.mark.medium
