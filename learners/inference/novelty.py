@@ -10,6 +10,7 @@ from learners.inference.fill_values import without_fills
 from learners.inference.rollout import input_frames
 from learners.inference.trained import TrainedModel
 from workflow.contract import Difference, extremes
+from workflow.errors import CheckpointError
 from workflow.types import Array
 from workflow.windows.steps import INPUT, TARGET
 
@@ -24,6 +25,10 @@ def standardised(trained: TrainedModel, name: str, batch: Array, *, is_cloud: bo
     """Scale an array (samples, ...) by the normaliser, or else by the model's examples."""
     if trained.normaliser is not None:
         return trained.normalised(name, batch)
+    return _scaled_by_examples(trained, name, batch, is_cloud=is_cloud)
+
+
+def _scaled_by_examples(trained: TrainedModel, name: str, batch: Array, *, is_cloud: bool) -> Array:
     examples = trained.examples.get(name)
     if examples is None or not len(examples):
         return batch
@@ -62,7 +67,12 @@ class NoveltyCheck:
             self._state = slice(self._frames * channels)
         self._by_channel = f"{INPUT}/axes" in trained.moments
         has_examples = len(trained.examples.get(INPUT, ())) > 0
-        self.is_possible = trained.normaliser is not None or has_examples
+        try:
+            has_normaliser = trained.normaliser is not None
+        except CheckpointError:  # an ONNX file also predicts without the code of its normaliser
+            has_normaliser = False
+        self._scale = standardised if has_normaliser else _scaled_by_examples
+        self.is_possible = has_normaliser or has_examples
 
     def thinned(self, shape: tuple[int, ...]) -> tuple[slice, ...]:
         """Return the index of the cells to examine, in inputs (samples, channels, *grid)."""
@@ -79,7 +89,7 @@ class NoveltyCheck:
         if self._is_within_extremes(inputs[:, self._state]):
             return None
         inputs = without_fills(inputs, trained.contract.fill_values, trained.about)
-        scaled = standardised(trained, INPUT, inputs.copy(), is_cloud=False)
+        scaled = self._scale(trained, INPUT, inputs.copy(), is_cloud=False)
         scores = [
             root_mean_square(normal[self._state], masks=True)
             for state, normal in zip(inputs[:, self._state], scaled, strict=True)
