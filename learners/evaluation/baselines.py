@@ -141,7 +141,7 @@ class NeighboursBaseline:
 
     def __init__(self, known: lookup.LookUp, column: int) -> None:
         self._known = known
-        self._count = lookup.best_count(known.trial_errors(column))
+        self._count = known.best_count(column)
 
     def guess(self, sample: Sample, region: str) -> Prediction:
         rows, _ = self._known.nearest({name: array[None] for name, array in sample.arrays.items()})

@@ -6,6 +6,7 @@ training samples out. Like the model, it knows the mirror images that training m
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import numpy as np
@@ -15,6 +16,7 @@ from workflow.scoring.scores import crps, quantiles
 from workflow.types import Array
 
 COUNTS = (1, 2, 3, 5, 8, 16)  # the candidates for k
+NEEDED = COUNTS[-1] + 1  # neighbours, as a training sample first finds itself
 TRIALS = 128  # training samples, at most, that are left out
 STRIDE = 16  # between the quantiles that are compared to choose k
 
@@ -54,26 +56,23 @@ class LookUp:
 
     def nearest(self, spectra: Arrays) -> tuple[Array, Array]:
         """Return the nearest rows, first to last, and their distances: both (queries, rows)."""
-        return self._nearest(self._features(spectra), COUNTS[-1])
+        queries = self._features(spectra)
+        distances = np.stack([np.square(self._known - query).sum(axis=1) for query in queries])
+        rows = np.argsort(distances, axis=1, kind="stable")[:, :NEEDED]
+        return rows, np.take_along_axis(distances, rows, axis=1)
 
     def cloud(self, row: int) -> Array:
         """Return the particles of a row."""
         image, sample = divmod(row, len(self._clouds))
         return self._images(sample)[image][self._name]
 
-    def trial_errors(self, column: int) -> Array:
-        """Return, for each of `COUNTS`, the summed CRPS of samples that the other rows forecast."""
-        if len(self._known) < 2:
-            return np.zeros(len(COUNTS))
-        tried = np.random.default_rng(0).permutation(len(self._clouds))[:TRIALS]
-        found, _ = self._nearest(self._known[tried], COUNTS[-1] + 1)
-        pairs = zip(tried, found, strict=True)
-        others = np.stack([rows[rows != own][: len(rows) - 1] for own, rows in pairs])
-        table = np.column_stack([tried, others]).T  # each sample, followed by its neighbours
-        needed, places = np.unique(table, return_inverse=True)
-        values = np.stack([quantiles(self.cloud(row)[:, column]) for row in needed.tolist()])
-        values = values[places.reshape(table.shape), STRIDE // 2 :: STRIDE]
-        return np.array([len(tried) * lookup_crps(values[1:], values[0], k) for k in COUNTS])
+    def best_count(self, column: int) -> int:
+        """Return k for a table that holds all training samples."""
+        tried = trial_rows(next(iter(self._spectra.values())))
+        found, _ = self.nearest({name: array[tried] for name, array in self._spectra.items()})
+        needed, places = np.unique(found, return_inverse=True)
+        known = np.stack([quantiles(self.cloud(row)[:, column]) for row in needed.tolist()])
+        return best_count(known, places.reshape(found.shape))
 
     def _images(self, sample: int) -> list[Arrays]:
         """Return all spectra with one sample's cloud, and each mirror image of these."""
@@ -86,15 +85,24 @@ class LookUp:
         parts = [self._normalise(name, arrays[name]) for name in self._spectra]
         return np.hstack([part.reshape(len(part), -1) for part in parts]).astype(np.float64)
 
-    def _nearest(self, queries: Array, count: int) -> tuple[Array, Array]:
-        distances = np.stack([np.square(self._known - query).sum(axis=1) for query in queries])
-        rows = np.argsort(distances, axis=1, kind="stable")[:, :count]
-        return rows, np.take_along_axis(distances, rows, axis=1)
+
+def trial_rows(spectra: Iterable[Array]) -> list[int]:
+    """Return the training samples to leave out. Their order and their shards make no difference."""
+    tags = [zlib.crc32(np.asarray(spectrum).tobytes()) for spectrum in spectra]
+    return sorted(range(len(tags)), key=tags.__getitem__)[:TRIALS]
 
 
-def best_count(errors: Array) -> int:
-    """Return the k with the lowest of the `trial_errors`."""
-    return COUNTS[int(errors.argmin())]
+def best_count(known: Array, found: Array) -> int:
+    """Return the k with which training samples are best forecast by the others.
+
+    Args:
+        known: The quantiles of each row of a table.
+        found: For each trial, the row of a training sample, followed by its neighbours.
+    """
+    values = known[:, STRIDE // 2 :: STRIDE][found.T]
+    if len(values) < 2:
+        return 1
+    return min(COUNTS, key=lambda count: lookup_crps(values[1:], values[0], count))
 
 
 def lookup_crps(neighbours: Array, truth: Array, count: int) -> float:

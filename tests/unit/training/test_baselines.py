@@ -117,9 +117,9 @@ def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     result = found.apply(lambda arrays: {"clouds": arrays["u"]})
     assert result.metric == "CRPS of u[2]"
     shards = [{"data/u": clouds[[i]] + 0.25, "data/light": flows[[i]]} for i in range(3)]
-    searched = [*map(found.search(), [*shards, {}])]
+    search = found.search().score([*map(found.search(), [*shards, {}])])
+    searched = [*map(search, [*shards, {}])]
     assert neighbour_score(searched[:1]) == {"nearest spectrum": (0.25 + 0.75 + 4.75) / 3}
-    # A shard with one sample has none to leave out, so one neighbour is used.
     assert neighbour_score(searched) == {"nearest spectrum": pytest.approx(0.25)}
 
 

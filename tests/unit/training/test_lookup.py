@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from transforms.symmetry import Mirror
-from workflow.scoring.lookup import LookUp, best_count, lookup_crps, spectrum_mirrors
+from workflow.scoring.lookup import LookUp, lookup_crps, spectrum_mirrors
 
 
 def table(spectra, flows, mirrors=()):
@@ -22,7 +22,7 @@ def test_its_crps_is_the_area_under_the_squared_error_of_its_distribution_functi
 @pytest.mark.parametrize(("scatter", "counts"), [(0, {1, 2, 3}), (1, {16})])
 def test_it_takes_more_neighbours_if_the_spectrum_tells_less(scatter, counts):
     light, noise = np.random.default_rng(0).uniform(-1, 1, (2, 300, 1))
-    assert best_count(table({"light": light}, light + scatter * noise).trial_errors(0)) in counts
+    assert table({"light": light}, light + scatter * noise).best_count(0) in counts
 
 
 def test_it_knows_the_mirror_images():

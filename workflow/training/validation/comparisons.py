@@ -14,7 +14,7 @@ from workflow.abilities.transform_abilities import Reflects
 from workflow.process.recipes import Deferred
 from workflow.scoring import scores
 from workflow.scoring.scores import better_baselines, quantiles, split_cloud
-from workflow.training.validation.neighbours import NeighbourSearch
+from workflow.training.validation.neighbours import NeighbourSearch, TrialSearch
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.types import Array
 from workflow.windows.steps import single_step
@@ -154,14 +154,15 @@ class Posterior(_CloudComparison):
 
     spectra: Sequence[str]
 
-    def search(self, mirrors: Sequence[Reflects] = ()) -> NeighbourSearch | None:
+    def search(self, mirrors: Sequence[Reflects] = ()) -> TrialSearch | None:
         """Return the search of the training data for the nearest `spectra`, if there are any."""
         spectra = [name for name in self.spectra if name in self.samples[0]]
         if not spectra:
             return None
-        return NeighbourSearch(
+        search = NeighbourSearch(
             self.samples, self.normalisation, self.cloud, self.column, spectra, mirrors
         )
+        return TrialSearch(search)
 
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
         raw = self._stacked()
