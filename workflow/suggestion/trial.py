@@ -28,8 +28,10 @@ def count_windows(
 ) -> Counts:
     """Return what a `NextStep` makes of outputs that have all its records."""
     stage = plugins.build(dict(next_step), "init")
-    every = every or stage.defaults([stage])["validation.every"]
-    counter = SampleCounter([stage], every, ValidationConfig().windows)
+    validation = ValidationConfig()
+    has_members = any(stamp.member for stamp in stamps)  # these are held out whole
+    default = validation.every if has_members else stage.defaults([stage])["validation.every"]
+    counter = SampleCounter([stage], every or default, validation.windows)
     with without_window_warnings():
         for stamp in stamps:
             counter.add(stamp, stage.needs())

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 import yaml
 
+from workflow.config.schema import ValidationConfig
+from workflow.scoring.holdout import holds_out_trajectory
 from workflow.suggestion import suggest_fields
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
@@ -97,3 +99,12 @@ def test_short_members_get_a_uniform_reservoir(tmp_path, outputs, keep):
     os.utime(tmp_path / "u.npy", (0, 0))
     source = take_inventory(tmp_path / "u.npy", axes=["trajectory", "time", "x"])
     assert yaml.safe_load(suggest_config(source))["replay"].get("keep") == keep
+
+
+def test_unrolling_does_not_change_which_members_are_counted_as_held_out(tmp_path):
+    members = np.array([along("periodic", seed) for seed in range(20)])
+    config, _, text = generate(tmp_path, members, "trajectory,time,x")
+    assert config["transforms"]["chain"][1]["unroll"] == 4
+    held_out = sum(holds_out_trajectory(index, ValidationConfig().every) for index in range(20))
+    training, validation = 8 * (20 - held_out), 8 * held_out  # 12 outputs have 8 windows of 5
+    assert f"{training} become training samples and {validation} validation samples" in text
