@@ -11,13 +11,11 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from learners.reducers.angles import mirrored
 from learners.reducers.means import mean_and_gram
 from learners.reducers.reducer import all_finite
-from learners.reducers.rules import Mean, apply_rule, protected, takes_blocks
-from learners.reducers.tensors import Rows, column_blocks, inner_products
+from learners.reducers.rules import apply_rule, protected, takes_blocks
+from learners.reducers.tensors import Rows, column_blocks
 from workflow.averaging.blocks import Block
-from workflow.averaging.traits import RuleTraits
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -94,29 +92,14 @@ def put_update(rule: Rule, rows: Rows, out: Tensor, *, buffers: int | None) -> N
         out[columns] = update
 
 
-class ChunkAggregator:
-    """Applies a rule to one chunk on the host."""
+def put_mean(rows: Sequence[Tensor], out: Tensor, *, buffers: int | None) -> Array:
+    """Write the mean to `out`, and return the inner products of the rows and the mean.
 
-    def __call__(
-        self, rule: Rule, rows: Sequence[Tensor], out: Tensor, *, buffers: int | None, measure: bool
-    ) -> Array:
-        """Write the rule's result to `out`. For `buffers`, see `protect_statistics`.
-
-        Returns:
-            The inner products of the rows and the result, also unless they are to be measured.
-
-        Raises:
-            ValueError: The rule needs more rows, or a row or its result is unusable.
-        """
-        if isinstance(rule, Mean):
-            end = len(out) - (buffers or 0)  # their changes would hide the size of the gradients
-            products: Array = _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
-        else:
-            put_update(rule, rows, out, buffers=None if RuleTraits.of(rule).by_column else buffers)
-            products = mirrored(inner_products([*rows, out]).numpy())
-        if not np.isfinite(products).all():
-            raise ValueError(f"{rule} returned non-finite values")
-        return products
+    The products omit the last `buffers` values, which would hide the size of the gradients. A
+    value that is not finite shows in them all the same.
+    """
+    end = len(out) - (buffers or 0)
+    return _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
 
 
 def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:

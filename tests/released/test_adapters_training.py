@@ -237,3 +237,17 @@ def test_the_means_on_a_device_give_inner_products():
     assert np.array_equal(out.numpy(), stacked[-1])
     assert products == pytest.approx(stacked @ stacked.T, rel=1e-5)
     assert issubclass(distributed.NcclTransport, distributed.NcclCollectives)  # it needs a GPU
+
+
+@pytest.mark.parametrize(("rule", "expected"), [(mean, np.mean), (median, np.median)])
+def test_the_chunk_aggregator_returns_the_inner_products(rule, expected):
+    rows = np.random.default_rng(0).standard_normal((5, 100), np.float32)
+    aggregate = partial(chunks.ChunkAggregator(), rule, [*torch.from_numpy(rows)])
+    out = torch.empty(100)
+    products = aggregate(out, buffers=None, measure=True)
+    both = np.vstack([rows, expected(rows, axis=0)])
+    assert out.numpy() == pytest.approx(both[-1], abs=1e-6)
+    assert products == pytest.approx(both @ both.T, abs=1e-4)
+    rows[0, 0] = np.nan
+    with pytest.raises(ValueError, match="non-finite"):
+        aggregate(out, buffers=None, measure=True)

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.peers.chunks import Chunk, ChunkAggregator, Stripe, is_finite, put_update
+from learners.peers.chunks import Chunk, Stripe, is_finite, put_mean, put_update
 from learners.reducers import tensors
 from learners.reducers.angles import LARGE, SMALL, mirrored
 from learners.reducers.tensors import Rows
@@ -85,14 +85,10 @@ def aggregate_mean(rows: ChunkRows, task: Task, rank: int) -> Aggregated:
         failure = ""
         if len(task.used) >= task.quorum:
             used = [all_rows[i] for i in task.used]
-            out = chunk.of(task.results)
-            try:
-                with np.errstate(invalid="ignore", over="ignore"):
-                    products = ChunkAggregator()(
-                        task.rule, used, out, buffers=task.buffers_in(chunk), measure=True
-                    )
-            except ValueError as e:
-                failure = f"rule: {e}"
+            with np.errstate(invalid="ignore", over="ignore"):
+                products = put_mean(used, chunk.of(task.results), buffers=task.buffers_in(chunk))
+            if not np.isfinite(products).all():
+                products, failure = None, f"rule: {task.rule} returned non-finite values"
         if products is None:
             unusable.update(i for i in task.used if not is_finite(all_rows[i]))
         elif rank == chunk.owners[0]:

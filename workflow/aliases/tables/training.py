@@ -103,6 +103,9 @@ NAMES: dict[str, str] = {
     "learners.testing.voting:Faults": "StepFaults",
     "learners.testing.voting:VirtualRun": "SimulatedRun",
     "learners.peers.direct:device_mean": "learners.peers.chunks:device_mean",
+    "learners.peers.chunks:ChunkAggregator": (
+        "workflow.compat.adapters.training.aggregation.chunks:ChunkAggregator"
+    ),
     "learners.peers.chunks:device_mean": "workflow.compat.adapters.on_device:device_mean",
     "learners.peers.chunks:mean_on_device": "workflow.compat.adapters.on_device:mean_on_device",
     "learners.peers.distributed:NcclTransport": "workflow.compat.adapters.on_device:NcclTransport",
