@@ -89,9 +89,16 @@ class Supervised:
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
         segment: Backpropagate through only this many unrolled steps at a time, which bounds the
-            memory.
-        memory: Give the network this many Legendre coefficients in place of all input frames but
-            the latest.
+            memory (GLEAM, arXiv 2207.08393). A later segment whose loss exceeds the first one's is
+            scaled down to it, because it cannot undo the error that it inherits. Segments need not
+            be more accurate than a short `unroll`. Activation checkpoints in your network need
+            `use_reentrant=False`.
+        memory: Give the network this many Legendre coefficients of each cell's history, followed
+            by the latest frame and the given channels (Chilkuri and Eliasmith, arXiv 2102.11417).
+            Configure the network as for `memory` + 1 frames. The coefficients recall only about the
+            newest 40 % of `history`, so choose a history 2.5 times as long as the delay that
+            matters. Applied Brain Research states that it holds patents on the Legendre Memory
+            Unit; check this before commercial use.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
         network_seed: Seeds the network's constructor. A run sets it to that of `init_from`.
     """

@@ -1,6 +1,6 @@
 # A KubeRay job. UNTESTED ON KUBERNETES.
 # It needs the image of the Dockerfile beside it, with your plug-ins, and a ReadWriteMany volume claim
-# that holds my.yaml. Restrict access to the pods, and see docs/cluster.md for Ray's outside requests.
+# that holds my.yaml. Restrict access to the pods, and see docs/sites.md for Ray's outside requests.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:

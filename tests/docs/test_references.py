@@ -124,7 +124,8 @@ def test_help_says_that_a_run_folder_runs_code(command):
 
 def test_installation_page_lists_exactly_the_extras():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    cells = " ".join(re.findall(r"^\| (`.+?`) \|", prose(DOCS / "installation.md"), re.M))
+    section = prose(DOCS / "installation.md").partition("## Troubleshooting")[0]
+    cells = " ".join(re.findall(r"^\| (`.+?`) \|", section, re.M))
     assert sorted(re.findall(r"\w+", cells)) == sorted(project["optional-dependencies"])
 
 
@@ -148,3 +149,4 @@ def test_readme_and_tutorial_give_the_same_short_reading_order():
     later = re.findall(r"^\d+\. \[.+?\]\((.+?)\)", prose(DOCS / "tutorial.md"), re.M)
     assert order == ["tutorial.md", *later]
     assert len(order) <= 10
+    assert sum(len((DOCS / page).read_text(encoding="utf-8").split()) for page in order) <= 11_500

@@ -32,8 +32,9 @@ whose other keys are in the [plug-in reference](plugins.md). If you put a key in
 or use a [PyTorch name](pytorch.md) such as `epochs`, the error names the right key.
 `billow schema` prints a JSON schema for editors, and `load_config` also accepts a Python dict.
 
-Each run saves its config, with all defaults filled in, as `config.yaml` in its folder. That file
-uses the keys of this page, so you can copy it for the next experiment.
+Each run saves its config as `config.yaml` in its folder, so you can copy it for the next
+experiment. The defaults are filled in, except for `learners.count` and `learners.checkpoint_every`,
+which adapt to the machine unless you set them.
 
 ## Syntax
 
