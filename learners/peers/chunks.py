@@ -99,7 +99,8 @@ def put_mean(rows: Sequence[Tensor], out: Tensor, *, buffers: int | None) -> Arr
     value that is not finite shows in them all the same.
     """
     end = len(out) - (buffers or 0)
-    return _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
+    products: Array = _mean(rows, out, slice(end)) + 0 * _mean(rows, out, slice(end, None))
+    return products
 
 
 def _mean(rows: Sequence[Tensor], out: Tensor, part: slice) -> Array:
