@@ -67,7 +67,7 @@ def test_a_normalised_unit_leaves_values_unchanged(text):
 
 
 @pytest.mark.parametrize(
-    "text", ["ppt", "au", "me c", "kT", "Ma", "Re", "pu", "nc", "particles/m3"]
+    "text", ["ppt", "au", "me c", "kT", "Ma", "Re", "pu", "nc", "particles/m3", "pH", "Pm", "EV"]
 )
 def test_an_ambiguous_unit_is_refused(text):
     assert parse_unit(text) is None

@@ -11,7 +11,8 @@ import re
 SYMBOL = re.compile(r"(?<![\d.])[eE](?!\w)|(?![eE][-+]?\d)[^\W\d⁰¹²³⁴-⁹][^\W⁰¹²³⁴-⁹]*|%")
 SI_AND_EV = "m g s A K mol cd rad sr Hz N Pa J W C V F ohm Ω S Wb T H lm lx Bq Gy kat eV"
 PREFIXES = "yzafpnuµμmkMGTPEZY"  # those for 10 and 100 are usual only in some of `OTHERS`
-AMBIGUOUS = {"Ms", "Gs", "Ts", "Ps", "Es", "kT"}  # such as the Sun's mass, and a thermal energy
+# Such as the Sun's mass, a thermal energy, an acidity and the magnetic Prandtl number.
+AMBIGUOUS = {"Ms", "Gs", "Ts", "Ps", "Es", "kT", "pH", "Pm", "Tm", "EV", "PV"}
 OTHERS = {
     "length": "cm dm dam micron Å angstrom bohr inch ft feet mile ly pc kpc Mpc Gpc "
     "astronomical_unit",
