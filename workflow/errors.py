@@ -6,6 +6,7 @@
     │   └── IterationSkipped        one iteration of a file is unusable; reading can continue
     ├── StreamError
     │   ├── StreamBroken            the peer disappeared without closing the stream
+    │   │   └── StaleContact        nothing listens at the address in a contact file
     │   └── StreamTimeout           the peer did not connect or respond in time
     ├── NodeLost                    an actor died or was killed
     │   ├── DeviceFailed            its GPU raised an error, and the process cannot use it again
@@ -70,6 +71,14 @@ class StreamError(BillowError):
 
 class StreamBroken(StreamError):
     """The peer disappeared without closing the stream."""
+
+
+class StaleContact(StreamBroken):
+    """Nothing listens at the address of a contact, which must therefore not be opened again.
+
+    A reader sends the contact's memory address to whichever SST process has taken that port since,
+    and ADIOS2 2.12.1 crashes there.
+    """
 
 
 class StreamTimeout(StreamError):

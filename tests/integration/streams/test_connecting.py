@@ -11,6 +11,7 @@ import threading
 import time
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -32,6 +33,7 @@ from workflow.utils.processes import python_environment
 
 pytestmark = pytest.mark.slow
 
+RECORDING = os.path.join(billow.__path__[0], "../configs/data/picongpu_khi2d_growth.bp5")
 WRITER = """
 import sys, adios2, numpy as np
 
@@ -163,8 +165,7 @@ class SlowToStart(Recording):
 
 @pytest.mark.usefixtures("ray_session")
 def test_a_producer_and_readers_may_start_for_longer_than_the_open_timeout(run_light, tmp_path):
-    recording = os.path.join(billow.__path__[0], "../configs/data/picongpu_khi2d_growth.bp5")
-    producer = {"use": f"{__name__}:SlowToStart", "path": recording}
+    producer = {"use": f"{__name__}:SlowToStart", "path": RECORDING}
     source = {"producer": producer, "stream": {"open_timeout_s": 2}}
     text = CONFIG.format(contact="unused").replace("species: e,", "species: e_all,")
     finished = run_light(f"source={json.dumps(source)}", inline=False, text=text)
@@ -200,6 +201,30 @@ def test_messages_quote_the_configured_timeout(run_light, tmp_path, monkeypatch)
     with foreign_writer(path):
         hung = json.dumps(run_light(inline=True, text=text, name="hung").summary)
     assert "did not answer within 0.5 s" in hung
+
+
+@pytest.mark.parametrize("secondary", [False, True])
+def test_a_run_opens_a_stale_contact_only_once(run_light, tmp_path, monkeypatch, secondary):
+    """Another SST process, such as the next solver, may take its port and would crash."""
+    stale = tmp_path / "stale.sst"
+    with foreign_writer(stale) as writer:
+        writer.kill()
+        writer.wait()
+    attempts, open_reader = [], streams.open_reader
+
+    def counting(engine, path, **options):
+        attempts.append((Path(path).stem, options["name"]))
+        return open_reader(engine, path, **options)
+
+    monkeypatch.setattr(streams, "open_reader", counting)
+    overrides = ["source.stream.open_timeout_s=4"]
+    if secondary:
+        overrides += [f"source.contact={RECORDING}", "source.stream.engine=bp5"]
+        overrides += [f"source.secondary_streams={{other: {{contact: {stale}}}}}"]
+    text = CONFIG.format(contact=stale).replace("species: e,", "species: e_all,")
+    finished = run_light(*overrides, inline=True, text=text)
+    assert sum(stem == "stale" and name != "release" for stem, name in attempts) == 1
+    assert "cannot connect to its contact address" in json.dumps(finished.summary)
 
 
 def test_an_empty_stream_ends_a_resumed_runs_wait_for_a_writer(run_light, tmp_path):

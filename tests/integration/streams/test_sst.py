@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,9 +14,11 @@ import pytest
 from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.errors import ConfigError, DataError, StreamTimeout
+from workflow.streams.adios import connect
 from workflow.streams.adios.engine import sst_parameters
-from workflow.streams.sst.contact import writer_note_path
+from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState
+from workflow.streams.sst.routes import is_refused
 from workflow.types import StreamState
 
 ROOT = Path(__file__).parents[3]
@@ -143,7 +146,7 @@ def test_b01_a_reader_whose_patience_ends_as_an_iteration_comes_does_not_crash(t
 
 
 @pytest.mark.medium
-def test_a_stale_contact_file_is_tried_again_until_the_writer_is_back(tmp_path, start):
+def test_a_stale_contact_file_is_tried_once_and_its_successor_is_read(tmp_path, start, monkeypatch):
     path = tmp_path / "s"
     dead = start("endless", "sst", path)
     kit.wait_for(Path(f"{path}.sst").exists, "contact file")
@@ -152,12 +155,28 @@ def test_a_stale_contact_file_is_tried_again_until_the_writer_is_back(tmp_path, 
         streams.open_reader("sst", path, name="a", deadline_s=0.3)
     assert str(path) in str(error.value)
     Path(f"{path}.writer").unlink()  # without a note the engine itself has to find out
+    attempts = mock.Mock(wraps=connect._open_with_unique_id)
+    monkeypatch.setattr(connect, "_open_with_unique_id", attempts)
     with pytest.raises(StreamTimeout, match=r"2\.10"):
-        streams.open_reader("sst", path, name="a", deadline_s=0.3)
+        streams.open_reader("sst", path, name="a", deadline_s=1.5)
+    assert attempts.call_count == 1
     alive = start("endless", "sst", path)
     reader = streams.open_reader("sst", path, name="a", deadline_s=kit.PATIENCE_S)
     alive.next()
     assert arrival_of(reader).iteration == 0
+    reader.close()
+
+
+def test_asking_whether_a_writer_listens_does_not_harm_it(tmp_path, start):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path)
+    contact = kit.wait_for(lambda: read_contact(path)[0], "contact file")
+    assert not any(is_refused(contact.text) for _ in range(5))
+    reader = streams.open_reader("sst", path, name="a")
+    writer.next()
+    assert arrival_of(reader).iteration == 0
+    writer.kill()
+    assert is_refused(contact.text)
     reader.close()
 
 

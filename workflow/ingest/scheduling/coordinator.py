@@ -32,6 +32,7 @@ from workflow.errors import (
     DataError,
     IterationSkipped,
     NodeLost,
+    StaleContact,
     StreamBroken,
     StreamError,
     StreamTimeout,
@@ -323,7 +324,9 @@ class IngestCoordinator:
         """Give work to idle actors, as far as the prefetch limit allows."""
         self.in_flight.turn()
         for reader in self.readers.values():
-            if self.contact is not None and reader.may_open():
+            if self.contact is None or not reader.may_open():
+                continue
+            if reader.stale != self.contact or self.opened():  # then the writer is there after all
                 self._open(reader, self.contact)
         everyone = self.readers.values()
         if self.stream_join.streams:
@@ -351,6 +354,7 @@ class IngestCoordinator:
 
     def _open(self, reader: ReaderState, contact: Contact) -> None:
         late = self._live and self.in_flight.begun
+        reader.tried = contact
         reader.note_connecting(directly=self._live and not late)
         self._call_open(reader, replace(contact, late=late))
 
@@ -698,6 +702,8 @@ class IngestCoordinator:
             return
         if isinstance(error, StreamBroken):  # the contact is stale, or the writer was just lost
             self.refusal = str(error)
+            if isinstance(error, StaleContact):
+                reader.stale = reader.tried
             refused_s = reader.note_refusal()
             if self.opened() and refused_s > self._open_deadline_s:
                 self._replace_or_raise(reader, error)

@@ -17,6 +17,7 @@ from workflow.ingest.messages import IterationInfo, ReadResult, Share
 from workflow.runtime.dispatcher import Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
+from workflow.streams.sst.contact import Contact
 from workflow.types import StreamState
 
 RETRY_S = 0.1  # interval between attempts after a refused connection
@@ -88,6 +89,8 @@ class ReaderState:
     connecting_at: float = 0.0  # time of the latest connection attempt
     refused_at: float | None = None  # time of the first refused connection
     retry_at: float = 0.0  # time of the next connection attempt
+    tried: Contact | None = None  # in the latest attempt
+    stale: Contact | None = None  # see `StaleContact`
     last_lease: Lease | None = None
 
     @property

@@ -29,7 +29,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
+from workflow.errors import (
+    BillowError,
+    DataError,
+    IterationSkipped,
+    NodeLost,
+    StaleContact,
+    StreamBroken,
+)
 from workflow.ingest.actors.secondary_actor import following
 from workflow.ingest.messages import Admission, IterationInfo, PollResult, ReadResult
 from workflow.ingest.scheduling.in_flight import InFlight
@@ -79,6 +86,7 @@ class SecondaryStream:
     opened: bool = False
     open_failure: str = ""  # why it could not be opened
     retry_at: float = 0.0  # time of the next connection attempt
+    stale: Contact | None = None  # see `StaleContact`
     newest: int = -1  # number of the last iteration that it reported
     highest: int = -1  # of the iteration numbers that it reported
     held: bool = False  # its actor holds iteration `newest` open
@@ -432,8 +440,11 @@ class StreamJoin:
         if time.monotonic() < stream.retry_at or (writer_is_gone and stream.endpoint.live):
             return
         stream.retry_at = time.monotonic() + RETRY_S
-        contact, stream.open_failure = stream.endpoint.look()
-        if contact is None:
+        contact, why = stream.endpoint.look()
+        is_stale = contact is not None and contact == stream.stale
+        if not is_stale:
+            stream.open_failure = why
+        if contact is None or is_stale:
             stream.empty_poll_at = time.monotonic()
         elif self._may_be_written_anew(stream):
             stream.open_failure = "it is older than the live stream"
@@ -579,6 +590,8 @@ class StreamJoin:
         if call.method == "open" and isinstance(error, StreamBroken):
             stream.open_failure = str(error)
             stream.empty_poll_at = call.made_at
+            if isinstance(error, StaleContact):
+                stream.stale = stream.endpoint.found
         elif call.method == "poll" and isinstance(error, DataError):
             if not isinstance(error, IterationSkipped):
                 stream.unreadable += 1

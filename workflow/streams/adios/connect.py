@@ -12,6 +12,7 @@ from typing import Any
 
 from workflow.errors import (
     DataError,
+    StaleContact,
     StreamBroken,
     StreamTimeout,
 )
@@ -45,7 +46,7 @@ from workflow.streams.sst.contact import (
 )
 from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.streams.sst.routes import interface_towards
+from workflow.streams.sst.routes import interface_towards, is_refused
 from workflow.streams.sst.tuning import NoDelaySockets
 
 Status = bindings.StepStatus
@@ -76,11 +77,12 @@ def open_sst(
     watched: bool = True,
     on_admitted: Callable[[], None] = lambda: None,
 ) -> OpenEngine:
-    """Connect to a stream, retrying a missing or stale contact file until the deadline.
+    """Connect to a stream, or wait until the deadline for a contact file that leads to one.
 
     ADIOS2's Open cannot be interrupted. If `watched`, a watchdog prints the reason and kills a
     process that hangs past the deadline. A contact file whose writer is known to be dead or
-    suspended is not used. `on_admitted` is called before the writer can close its gate.
+    suspended is not used, nor a `StaleContact` again. `on_admitted` is called before the writer can
+    close its gate.
 
     Raises:
         StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
@@ -90,10 +92,13 @@ def open_sst(
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
     hint = explain_hang(deadline_s, adios2.__version__)
     message = f"stream '{name}' ({path}): {hint} Ending this process."
+    stale: dict[Contact | None, str] = {}  # each with the error of its one attempt
     with kill_on_timeout(deadline_s + GRACE_S, words=message) if watched else nullcontext():
         while True:
             found, why = read_contact(path) if contact is None else (contact, "")
-            if found is not None:
+            if found in stale:
+                why = stale[found]
+            elif found is not None:
                 try:
                     with Gate(path).passing(found), private_contact_file(found) as file:
                         opened = _open_with_unique_id(file, parameters, path, found)
@@ -104,11 +109,14 @@ def open_sst(
                     last = replace(writer_note_path(path), contact="").life()
                     cause = "its last known writer is lost" if last is WriterState.LOST else ""
                     why = f"cannot connect to its contact address: {cause or error_message(e)}"
+                    if is_refused(found.text):
+                        stale[found] = why
             if time.monotonic() > ends:
                 break
             time.sleep(PAUSE_S)
     if contact is not None:
-        raise StreamBroken(
+        error = StaleContact if stale else StreamBroken
+        raise error(
             f"stream '{name}' ({path}): {why}. Its writer has exited or is unreachable from "
             f"{socket.gethostname()}. Across machines, set a shared network interface on both "
             f"ends, e.g. source.stream.parameters: {{NetworkInterface: eth0}}."

@@ -230,7 +230,8 @@ class ProxyReader:
         except HelperLost:
             raise self._exit_error() from None
         except StreamBroken as e:
-            raise self._break_off(str(e)) from None
+            self._break_off(str(e))
+            raise
         self._stats = report.stats
         return report.value
 

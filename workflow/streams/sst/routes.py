@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import base64
 import ipaddress
+import socket
 from contextlib import suppress
 from pathlib import Path
 
 from workflow.utils.network import address_towards, local_addresses
 
 ADDRESS, PORT = 0x98023901, 0x8DF2C994  # attributes of a contact
+CONNECT_S = 1.0
 
 
 def integer_attributes(contact: str) -> dict[int, int]:
@@ -33,6 +35,18 @@ def writer_port(file: Path) -> int | None:
     with suppress(OSError, UnicodeError):
         return integer_attributes(file.read_text()).get(PORT)
     return None
+
+
+def is_refused(contact: str) -> bool:
+    """Return whether the host of a contact answers that nothing listens at its port."""
+    address, port = writer_address(contact), integer_attributes(contact).get(PORT)
+    if address is None or port is None:
+        return False
+    try:
+        socket.create_connection((address, port), CONNECT_S).close()
+    except OSError as e:
+        return isinstance(e, ConnectionRefusedError)
+    return False
 
 
 def interface_towards(contact: str) -> str | None:
