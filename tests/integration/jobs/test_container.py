@@ -3,8 +3,10 @@
 import os
 import shutil
 import subprocess
+from contextlib import suppress
 
 import numpy as np
+import psutil
 import pytest
 import yaml
 
@@ -71,6 +73,12 @@ def container(site, image):
     return words
 
 
+def name_of(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.name()
+    return None
+
+
 def assert_nothing_left(site):
     wait_for(lambda: not any(map(site.processes, NODES)))
     for node in NODES:
@@ -100,7 +108,7 @@ def test_a_job_trains_on_an_mpi_solver_over_ucx_and_survives_a_requeue(site, con
     folder, job = submit(site, "heat.yaml", *options)
     wait_for_event(folder, "reduce/update")
     for node in NODES:
-        assert "heat_cpp" in [process.name() for process in site.processes(node)]
+        assert "heat_cpp" in map(name_of, site.processes(node))
     site.run("login", "scancel", "--batch", "--signal=USR1", job)
 
     summary = finish(folder)
