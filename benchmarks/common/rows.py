@@ -20,8 +20,8 @@ def timed(work: Callable[[], object]) -> float:
 def row(
     case: str, unit: str, value: float, peer: str | None = None, peer_value: float | None = None
 ) -> dict[str, Any]:
-    """Of a cost: the ratio is the peer's over ours."""
-    ratio = None if peer_value is None else peer_value / value
+    """Of a cost: the ratio is the peer's over ours. There is none if our cost is zero."""
+    ratio = None if peer_value is None or value == 0 else peer_value / value
     return {
         "case": case,
         "unit": unit,
