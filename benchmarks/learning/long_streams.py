@@ -39,7 +39,7 @@ class Case(NamedTuple):
     full: bool = False
 
 
-CASES = [*map(Case, TASKS), Case("growth", SEEDS[:1], 2640, full=True)]  # 100 reservoirs
+CASES = [*map(Case, TASKS), Case("growth", outputs=2640, full=True)]  # 100 reservoirs
 QUICK = Case("growth", SEEDS[:1], 96)
 
 
