@@ -27,7 +27,7 @@ from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import StreamState
 from workflow.utils.backoff import SEARCH_S, Backoff
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import PYTHON, python_environment, user_environment
 
 log = logging.getLogger(__name__)
 
@@ -152,11 +152,12 @@ class ProcessAttempt:
         if source.producer is not None:
             spec = json.dumps(producer_spec(source.producer, member))
             command += [*PYTHON, "-m", "workflow.ensemble.member_main", spec, str(member.seed)]
+        inherited = python_environment() if source.producer else user_environment()
         with self._log.open("ab") as file:
             return subprocess.Popen(
                 command,
                 cwd=None if source.producer else self._folder,
-                env=(python_environment() if source.producer else dict(os.environ)) | environment,
+                env=inherited | environment,
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,

@@ -34,7 +34,7 @@ from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_variables import LOCAL_RAY, OWN_RAY, QUIET
 from workflow.utils import gpus, limits
 from workflow.utils.network import LOOPBACK, address_towards
-from workflow.utils.processes import python_environment
+from workflow.utils.processes import search_path_variables
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,6 @@ def start_ray(
         return
     os.environ.update(OWN_RAY | LOCAL_RAY | os.environ)
     guards.require_token()
-    os.environ |= python_environment()
     init = partial(
         init,
         address="local",
@@ -91,9 +90,12 @@ def start_ray(
         num_cpus=len(os.sched_getaffinity(0)),
         num_gpus=len(ids) if ids is not None and amd else None,
     )
-    _init_in_thread(
-        lambda interrupted: _start(init, LOOPBACK, lambda: interrupted() or stopping(), local=True)
-    )
+
+    def start(interrupted: Callable[[], bool]) -> None:
+        _start(init, LOOPBACK, lambda: interrupted() or stopping(), local=True)
+
+    with guards.variables(search_path_variables()):
+        _init_in_thread(start)
 
 
 def _start(start: Callable[[], T], address: str, stopping: Callable[[], bool], *, local: bool) -> T:

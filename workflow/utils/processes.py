@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import secrets
+import site
 import socket
 import sys
+import sysconfig
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -23,12 +25,40 @@ LETTERS: dict[str, str] = {
     psutil.STATUS_ZOMBIE: "Z",
     psutil.STATUS_DEAD: "X",
 }
+USER_PYTHONPATH = "BILLOW_USER_PYTHONPATH"  # its value before Billow replaced it
 GONE = (psutil.Error, ValueError, TypeError)  # the last two: a damaged file gave no process id
 
 
+def search_path_variables() -> dict[str, str]:
+    """Return the variables that give a child process this process's module search path."""
+    return {
+        "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path),
+        USER_PYTHONPATH: os.environ.get(USER_PYTHONPATH, os.environ.get("PYTHONPATH", "")),
+    }
+
+
 def python_environment() -> dict[str, str]:
-    """Return an environment that gives a child process this process's module search path."""
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path)}
+    """Return the environment for a child process that runs this interpreter."""
+    return os.environ | search_path_variables()
+
+
+def user_environment() -> dict[str, str]:
+    """Return the environment for a program of the user, which may run another Python.
+
+    Its PYTHONPATH lacks this interpreter's libraries, unless the user has put them there.
+    """
+    environment = dict(os.environ)
+    given = environment.pop(USER_PYTHONPATH, None)
+    if given is None:
+        return environment
+    wanted = {Path(folder) for folder in given.split(os.pathsep)}
+    libraries = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
+    kept = [
+        folder
+        for folder in environment.get("PYTHONPATH", "").split(os.pathsep)
+        if Path(folder) in wanted or not any(map(Path(folder).is_relative_to, libraries))
+    ]
+    return environment | {"PYTHONPATH": os.pathsep.join(kept)}
 
 
 def new_ray_credentials() -> dict[str, str]:

@@ -47,7 +47,9 @@ from workflow.runtime.node_monitor import AGENTS
 from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_start import start_ray
 
+search_path = os.environ["PYTHONPATH"]
 start_ray(None, 80)
+assert os.environ["PYTHONPATH"] == search_path
 assert ray.get(ray.remote(lambda: requests.Session.request.__name__).remote()) == "record"
 assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
