@@ -22,7 +22,8 @@ from __future__ import annotations
 from math import sqrt
 
 import numpy as np
-from numba import njit
+
+from producers.kernel_cache import cached_kernel
 
 BLOCK = 1024  # particles per block, sized to stay in the L1 cache across steps
 
@@ -51,7 +52,7 @@ EXP = tuple(  # 2^-f in powers of f, 0 <= f < 1
 EXACT = {"contract", "nnan", "ninf", "nsz"}
 
 
-@njit(cache=True, fastmath=EXACT, error_model="numpy", inline="always")
+@cached_kernel(fastmath=EXACT, error_model="numpy", inline="always")
 def velocity(turn, height, eps, speed):
     """v_x, v_y [c] at phases a = 2 pi turn, b = ln 2 height; float32 scalars."""
     turn -= np.floor(turn + HALF)
@@ -69,14 +70,14 @@ def velocity(turn, height, eps, speed):
     return -np.copysign(HALF - HALF * w * w, height) * scale, eps * w * sine * scale
 
 
-@njit(cache=True, fastmath=EXACT, error_model="numpy", inline="always")
+@cached_kernel(fastmath=EXACT, error_model="numpy", inline="always")
 def _wrap(z, low, length):
     """Wrap z into [low, low + length), by at most one period."""
     z += length if z < low else ZERO
     return z - (length if z >= low + length else ZERO)
 
 
-@njit(cache=True, fastmath=EXACT, error_model="numpy")
+@cached_kernel(fastmath=EXACT, error_model="numpy")
 def _step(count, cells, state, first, new_cells, new_state, new_first, row, flow, eps, step, mass):
     """Advance `count` particles by one midpoint step, writing to the new arrays."""
     columns, bottom, rows = row
@@ -105,7 +106,7 @@ def _step(count, cells, state, first, new_cells, new_state, new_first, row, flow
         new_state[2, r], new_state[3, r] = weight * vx, weight * vy
 
 
-@njit(cache=True, error_model="numpy")
+@cached_kernel(error_model="numpy")
 def _remember(count, state, first, new_state, new_first):
     """Copy the previous momenta. Doing this inside `_step` would prevent vectorisation."""
     start, new_start = np.uintp(first), np.uintp(new_first)
@@ -114,7 +115,7 @@ def _remember(count, state, first, new_state, new_first):
         new_state[5, new_start + b] = state[3, start + b]
 
 
-@njit(cache=True, fastmath=EXACT, error_model="numpy")
+@cached_kernel(fastmath=EXACT, error_model="numpy")
 def advance(first, last, cells, state, new_cells, new_state, row, flow, eps, step, mass):
     """Advance a row's particles from one output to the next, block by block.
 

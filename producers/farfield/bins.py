@@ -26,6 +26,7 @@ import numpy as np
 from numba import njit
 
 from producers.farfield.kernels import PARTS, count_below_cutoff
+from producers.kernel_cache import cached_kernel
 from producers.solver.cells import prefetch_cell
 from producers.solver.layout import (
     LANES,
@@ -220,7 +221,7 @@ def approach(c, grid, corner, slopes, paths, starts, reach, height, lowest, plac
         place[d] = at - lowest[d]
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def add_binned(
     state,
     cells,

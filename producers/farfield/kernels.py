@@ -11,8 +11,8 @@ from __future__ import annotations
 from math import cos, sin, sqrt
 
 import numpy as np
-from numba import njit
 
+from producers.kernel_cache import cached_kernel
 from producers.solver.layout import LANES as BLOCK_LANES
 
 LANES = 64  # frequencies that are advanced together
@@ -28,7 +28,7 @@ _0, _1, _2, _3, _4, _5, _6, _7, _8, _9, _10, _11, _12, _13, _14, _15 = (
 _lanes = np.uintp(LANES)
 
 
-@njit(cache=True, nogil=True, error_model="numpy", inline="always")
+@cached_kernel(nogil=True, error_model="numpy", inline="always")
 def emit_backward(nx, ny, nz, bx, by, bz, ax, ay, az):
     """n x [(n - b) x (b - a)] / s^2 = [(n - b) (n.(b - a)) / s - (b - a)] / s, and s.
 
@@ -46,7 +46,7 @@ def emit_backward(nx, ny, nz, bx, by, bz, ax, ay, az):
     )
 
 
-@njit(cache=True, nogil=True, error_model="numpy", inline="always")
+@cached_kernel(nogil=True, error_model="numpy", inline="always")
 def emit_total(nx, ny, nz, bx, by, bz, ax, ay, az):
     """V(b) - V(a) with V(beta) = n x (n x beta) / (1 - n.beta), and s of b."""
     nb, na = nx * bx + ny * by + nz * bz, nx * ax + ny * ay + nz * az
@@ -60,7 +60,7 @@ def emit_total(nx, ny, nz, bx, by, bz, ax, ay, az):
     )
 
 
-@njit(cache=True, nogil=True, error_model="numpy", inline="always")
+@cached_kernel(nogil=True, error_model="numpy", inline="always")
 def beta_of(ux, uy, uz):
     """beta = u / gamma."""
     x, y, z = np.float64(ux), np.float64(uy), np.float64(uz)
@@ -68,7 +68,7 @@ def beta_of(ux, uy, uz):
     return x * g, y * g, z * g
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def weight_of(away, window):
     """Return the window weight at `away` half box lengths from the centre; see `add_direct`."""
     if away > 1.0:
@@ -79,7 +79,7 @@ def weight_of(away, window):
     return weight
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def count_below_cutoff(s, limits, table):
     """Count the frequencies below a particle's cutoff, which is proportional to 1 / s.
 
@@ -92,7 +92,7 @@ def count_below_cutoff(s, limits, table):
     return count
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def add_direct(
     cells,
     block,
@@ -167,7 +167,7 @@ def add_direct(
                     amplitude[d, f, 2] += vz * wave
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amplitude):
     """Add sum_m bins[m] exp(i w m / per_step) to amplitude, and empty the bins.
 
@@ -204,7 +204,7 @@ def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amp
                 _drain_bins(bins, order[i], d, total)
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _descend(bins, first_bin, per_step, omega, levels, amplitude, work):
     """Add the transform to amplitude (frequencies, 2), coarsening bins for lower frequencies."""
     first, rate, high, level = int(first_bin), per_step, len(omega), 0
@@ -228,7 +228,7 @@ def _descend(bins, first_bin, per_step, omega, levels, amplitude, work):
         high = low
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _halved(bins, lead):
     """Return bins of twice the width, starting `lead` old bins earlier.
 
@@ -248,7 +248,7 @@ def _halved(bins, lead):
     return half
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _empty(bins, slot, direction, used):
     """Return whether all bins of a slot are zero."""
     for m in range(used):
@@ -257,7 +257,7 @@ def _empty(bins, slot, direction, used):
     return True
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _drain_bins(bins, slot, direction, total):
     """Add a slot's bins to `total` (used, 2) and clear them."""
     into, of = total.reshape(total.size), bins[slot, direction].reshape(2 * bins.shape[2])
@@ -266,7 +266,7 @@ def _drain_bins(bins, slot, direction, total):
         of[n] = 0.0
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _turn(bins, first_bin, per_step, omega, amplitude, work):
     """Add sum_m bins[m] exp(i w (first_bin + m) / per_step) to amplitude (frequencies, 2).
 
@@ -293,7 +293,7 @@ def _turn(bins, first_bin, per_step, omega, amplitude, work):
                 amplitude[f + j, c] += complex(work[k], work[k + LANES])
 
 
-@njit(cache=True, nogil=True, error_model="numpy", fastmath={"contract"})
+@cached_kernel(nogil=True, error_model="numpy", fastmath={"contract"})
 def _turn_one(bins, first_bin, turn, amplitude, work):
     """Like `_turn` for one frequency, with phase `turn` per bin and amplitude (2,)."""
     work[: 6 * LANES] = 0.0
@@ -325,7 +325,7 @@ def _turn_one(bins, first_bin, turn, amplitude, work):
             amplitude[c] += complex(work[k], work[k + LANES])
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _init_phases(work, j, turn, middle):
     """Initialise lane j for phase `turn` per bin; `middle` is the centre of the first 8 bins."""
     work[j], work[j + _lanes] = cos(turn * middle), sin(turn * middle)
@@ -339,7 +339,7 @@ def _init_phases(work, j, turn, middle):
     work[j + _2 * _lanes], work[j + _3 * _lanes] = cr, ci
 
 
-@njit(cache=True, nogil=True, error_model="numpy")
+@cached_kernel(nogil=True, error_model="numpy")
 def _fold(bins, m, even, odd):
     """Sums and differences of the bins m to m + 7 about their middle, from there outwards."""
     for k in range(4):
@@ -349,7 +349,7 @@ def _fold(bins, m, even, odd):
             even[k, c], odd[k, c] = high + low, high - low
 
 
-@njit(cache=True, nogil=True, error_model="numpy", fastmath={"contract"})
+@cached_kernel(nogil=True, error_model="numpy", fastmath={"contract"})
 def _accumulate_bins(work, even, odd, lanes):
     """Add eight bins to the sums of all lanes and advance the phases by eight bins."""
     a0, a1, a2, a3 = even[0, 0], even[1, 0], even[2, 0], even[3, 0]

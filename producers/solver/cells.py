@@ -13,6 +13,7 @@ from math import ceil, sqrt
 import numpy as np
 from numba import njit
 
+from producers.kernel_cache import cached_kernel
 from producers.solver.layout import CACHE_LINE, LANES, N1, U_LANES
 from producers.solver.vectors import prefetch
 
@@ -39,13 +40,13 @@ def cell_capacity(first, cell):
     return np.uintp(first[cell + N1] - first[cell]) * U_LANES
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def blocks_with_headroom(n):
     """Return the blocks needed for n particles plus four standard deviations and a margin."""
     return (n + ceil(4.0 * sqrt(n)) + 8 + LANES - 1) // LANES
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def count_incoming(first, count, incoming, targets, n):
     """Add n movers to the incoming counts of their cells; return whether they all fit."""
     fits = True
@@ -56,7 +57,7 @@ def count_incoming(first, count, incoming, targets, n):
     return fits
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def allocate_cells(first, count, incoming):
     """Lay out all cells with headroom and return the total number of blocks."""
     used = 0
@@ -67,7 +68,7 @@ def allocate_cells(first, count, incoming):
     return used
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def relocate(block, first, count, width, new_block, new_first):
     """Copy all particles to another layout."""
     size = np.uintp(width) * U_LANES
@@ -86,7 +87,7 @@ def next_slot(first, count, cell, width):
     return lane_of(np.uintp(first[c]) * size, np.uintp(count[c]), size)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def insert(block, first, count, incoming, width, targets, numbers, n):
     """Insert n movers into their cells, which must have enough capacity."""
     for m in range(n):
@@ -101,7 +102,7 @@ def insert(block, first, count, incoming, width, targets, numbers, n):
         incoming[c] = np.int32(0)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def read(block, first, count, width, cells, numbers):
     """Copy out all particles by cell: cell indices (n,) and block rows (width, n)."""
     size = np.uintp(width) * U_LANES
@@ -115,7 +116,7 @@ def read(block, first, count, width, cells, numbers):
             p += 1
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def pack(block, first, count, width, grid, first_row, mass, rows, out_cells, out_floats):
     """Copy a species to openPMD output arrays and return the particle count.
 

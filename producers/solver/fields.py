@@ -9,14 +9,14 @@ K. S. Yee, IEEE Trans. Antennas Propag. 14, 302 (1966).
 from __future__ import annotations
 
 import numpy as np
-from numba import njit
 
+from producers.kernel_cache import cached_kernel
 from producers.solver.layout import GUARD
 
 _1 = np.uintp(1)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def half_step_b(fields, half_step, up):
     """Advance B by dt/2 from curl E, except in the last plane, row and column.
 
@@ -44,7 +44,7 @@ def half_step_b(fields, half_step, up):
                 )
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def step_e(fields, current, step, up):
     """Advance E by dt from curl B and the mid-step current, in the slab's own cells."""
     ex, ey, ez, bx, by, bz = fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]

@@ -31,6 +31,7 @@ from __future__ import annotations
 import numpy as np
 from numba import njit
 
+from producers.kernel_cache import cached_kernel
 from producers.solver.cells import cell_capacity, lane_of, prefetch_cell
 from producers.solver.crossing import deposit_crossing, move, target, within_one_cell
 from producers.solver.layout import (
@@ -196,7 +197,7 @@ def export_particle(to, at, apart, inside, work, lane, block, base, width, depth
         to[at + q * apart] = block[base + lane + q * U_LANES]
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@cached_kernel(error_model="numpy", nogil=True)
 def advance(
     block,
     first,

@@ -24,7 +24,6 @@ from pathlib import Path
 
 import pytest
 
-import producers  # noqa: F401  (it sets a variable for Numba, which the templates must have too)
 from tests.support.fork_template import MESSAGE_BYTES, Request
 from workflow.runtime.ray_private.fork_server_main import READ_ON_IMPORT
 from workflow.utils.descendants import SET_CHILD_SUBREAPER

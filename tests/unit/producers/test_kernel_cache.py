@@ -44,16 +44,15 @@ def test_a_change_of_what_kernels_call_has_a_folder_of_its_own(package, file):
     assert producers.kernels_folder(package) != before
 
 
-def test_numba_is_told_unless_the_user_has_a_folder():
-    code = "import os, producers; print(os.environ['NUMBA_CACHE_DIR'])"
-    mine = str(producers.kernels_folder(PACKAGE))
-    for given, wanted in (("", mine), ("elsewhere", "elsewhere"), (f"{mine[:-16]}old", mine)):
+def test_only_our_kernels_use_that_folder(tmp_path):
+    code = """
+import os, numba
+from producers.solver.fields import __dict__ as names
+print(next(kernel.stats.cache_path for kernel in names.values() if hasattr(kernel, "stats")))
+assert numba.config.CACHE_DIR == os.environ["NUMBA_CACHE_DIR"]
+"""
+    own = producers.kernels_folder(PACKAGE)
+    for given, wanted in (("", own), (str(tmp_path), tmp_path / own.name)):
         environment = os.environ | {"NUMBA_CACHE_DIR": given, "PYTHONPATH": str(PACKAGE.parent)}
-        found = subprocess.run(
-            [sys.executable, "-c", code],
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-        assert found.stdout.strip() == wanted
+        found = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+        assert Path(found.strip()).parent == wanted

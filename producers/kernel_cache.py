@@ -1,0 +1,48 @@
+"""Cache compiled kernels in a folder that is named after a hash of all their sources.
+
+numba invalidates a cached kernel when its own file changes, but not when the file of a function
+that it calls changes.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+COMPILED = re.compile(
+    rb"^(from|import) (numba|llvmlite|producers\.solver\.unrolled|producers\.kernel_cache)",
+    re.MULTILINE,
+).search
+
+
+def kernels_folder(package: Path) -> Path:
+    """Return the folder for the current sources. It lies in $NUMBA_CACHE_DIR, if that is set."""
+    sources = [(file.name, file.read_bytes()) for file in sorted(package.rglob("*.py"))]
+    compiled = [text for name, text in sources if name == "layout.py" or COMPILED(text)]
+    root = Path(os.environ.get("NUMBA_CACHE_DIR") or package / "__pycache__")
+    return root / f"kernels-{hashlib.sha256(b''.join(compiled)).hexdigest()[:16]}"
+
+
+@functools.cache
+def own_folder() -> Path:
+    return kernels_folder(Path(__file__).parent)
+
+
+def cached_kernel(**options: Any) -> Callable[[Callable[..., Any]], Any]:
+    """Like `numba.njit(cache=True)`. The process's other functions keep their own cache."""
+    import numba
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        settings: Any = numba.config
+        folder, settings.CACHE_DIR = settings.CACHE_DIR, str(own_folder())
+        try:
+            return numba.njit(cache=True, **options)(function)
+        finally:
+            settings.CACHE_DIR = folder
+
+    return decorate
