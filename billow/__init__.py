@@ -170,7 +170,10 @@ def __getattr__(name: str) -> Any:
     if name not in _EXPORTS:
         raise AttributeError(f"module 'billow' has no attribute '{name}'")
     check_conflicts()
-    value = globals()[name] = resolve_name(_EXPORTS[name])
+    from workflow.guest import as_guest
+
+    with as_guest():  # libraries change their process when they are imported
+        value = globals()[name] = resolve_name(_EXPORTS[name])
     return value
 
 

@@ -8,8 +8,10 @@ from learners.dataset import StreamDataset, on_all_ranks, rank_and_size
 from workflow.dataset.launch import dataset_config, start_server
 from workflow.driver.launch import ConfigLike, PathLike
 from workflow.errors import ConfigError
+from workflow.guest import as_guest
 
 
+@as_guest()
 def dataset(
     config: ConfigLike, *overrides: str, out: PathLike | None = None, ray: bool = False
 ) -> StreamDataset:

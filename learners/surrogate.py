@@ -64,6 +64,7 @@ from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
 from workflow.contract import DataContract, extremes
 from workflow.errors import CheckpointError, ConfigError, DataError
+from workflow.guest import as_guest
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
@@ -568,6 +569,7 @@ def require_onnx(*more: str) -> None:
             raise ConfigError(f"ONNX files require {package}. Run: {install_command('onnx')}")
 
 
+@as_guest()
 def load(
     path: str | os.PathLike[str], *, trust: str | tuple[str, ...] = (), device: Device = None
 ) -> Surrogate:
@@ -615,6 +617,7 @@ class RunFollower:
                 log.warning("Keeping the weights of step %s: %s", self._model.about["step"], e)
         return self._model
 
+    @as_guest()
     def _load(self) -> Surrogate:
         with _trusting(self._place, self._trust):
             checkpoint, arrays, about = contents(self._place)
@@ -636,7 +639,7 @@ def load_checked(
     arrays, about, graph = _read(Path(path))
 
     def guarded(make: Callable[..., T], *arguments: Any) -> T:
-        with _trusting(path, trust):
+        with as_guest(), _trusting(path, trust):
             return make(*arguments, where=str(path))
 
     def build() -> Surrogate:

@@ -16,7 +16,6 @@ import math
 import os
 import re
 import reprlib
-import sys
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping
@@ -32,6 +31,7 @@ from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from workflow.aliases.keywords import current_keywords
 from workflow.aliases.stored_text import StoredText
 from workflow.errors import ConfigError, add_context
+from workflow.guest import search_working_folder
 from workflow.utils import saved_objects
 from workflow.utils.habits import form_hint, habit_hint
 from workflow.utils.tracebacks import SHIPPED as SHIPPED
@@ -242,8 +242,7 @@ def with_module_name(path: str) -> str:
 
 
 def _import(path: str, where: str) -> Any:
-    if (here := os.getcwd()) not in sys.path:
-        sys.path.append(here)
+    search_working_folder()
     if saved_objects.is_saved(path):
         return saved_objects.load(path, where)
     file = path.partition(":")[0]

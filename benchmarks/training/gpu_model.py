@@ -37,6 +37,7 @@ from learners.peers import worker
 from learners.peers.collective import MEASURE_EVERY
 from learners.peers.distributed import GlooTransport
 from learners.reducers.rules import Mean
+from learners.runtime.environment import gpu_products
 from learners.unet import UNet
 from workflow.averaging.blocks import Block, Checks, Contribution
 from workflow.averaging.exchange import Aggregation
@@ -230,7 +231,7 @@ def soap_ms() -> dict[str, float]:
     optimizer.step()
     times_ms = []
     for _ in range(2):  # the second step decomposes the matrices, and the third does not
-        with DeviceWork() as work:
+        with gpu_products(tf32=True), DeviceWork() as work:  # as in a learner
             optimizer.step()
         eigh_ms = sum(EIGH_MS * (side / 1024) ** 2 for side in work.decomposed)
         times_ms.append(device_ms(work) + 1e-9 * work.tf32_flops / TF32_TFLOPS + eigh_ms)

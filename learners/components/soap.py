@@ -14,6 +14,7 @@ import inspect
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import cache
 from typing import Any
 
@@ -21,7 +22,7 @@ import torch
 from torch import Tensor
 
 from learners.components.complex_values import as_real
-from learners.runtime.environment import gpu_products
+from learners.runtime.environment import gpu_products, owns_switches
 from workflow.errors import ConfigError
 
 SIDES = ("rows", "columns")  # of a matrix, by axis
@@ -50,7 +51,7 @@ class Soap(torch.optim.Optimizer):
     longer than 1024. A bias is updated as by AdamW.
 
     The eigenbases are computed anew every 40 steps, and from step 4000 on every 200. On a GPU, the
-    products with them use TF32.
+    learners of a run use TF32 for the products with them. In your own loop, your setting applies.
 
     Args:
         params: Parameters, or groups of them.
@@ -91,7 +92,7 @@ class Soap(torch.optim.Optimizer):
             for parameter in used:
                 if not self.state[parameter]:
                     self.state[parameter].update(_new_state(parameter, sides().get(parameter, ())))
-            with gpu_products(tf32=True):
+            with gpu_products(tf32=True) if owns_switches() else nullcontext():
                 for batch in self._batches(used):
                     _update(batch, [self.state[parameter] for parameter in batch], group)
         return loss

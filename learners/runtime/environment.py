@@ -10,6 +10,7 @@ import hashlib
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ VARIABLES = (
     "ONEDNN_MAX_CPU_ISA", "CUBLAS_WORKSPACE_CONFIG", "NVIDIA_TF32_OVERRIDE",
     "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE",
 )  # fmt: skip
+
+_OWNS_SWITCHES = ContextVar("owns_switches", default=False)
 
 
 @cache
@@ -51,12 +54,19 @@ def deterministic_torch(threads: int, *, strict: bool = False) -> Iterator[None]
     # That mode would also fill every new tensor with NaN, which costs a pass over its memory.
     options: Any = torch.utils.deterministic
     fills, options.fill_uninitialized_memory = options.fill_uninitialized_memory, False
+    token = _OWNS_SWITCHES.set(True)
     try:
         with torch_threads(threads):
             yield
     finally:
+        _OWNS_SWITCHES.reset(token)
         options.fill_uninitialized_memory = fills
         torch.set_deterministic_debug_mode(mode)
+
+
+def owns_switches() -> bool:
+    """Return whether this thread computes for a learner, and not in the loop of a user."""
+    return _OWNS_SWITCHES.get()
 
 
 @contextmanager
@@ -81,7 +91,9 @@ def gpu_products(*, tf32: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        settings.fp32_precision = before
+        settings.fp32_precision = "none"  # which follows the switch for all backends
+        if settings.fp32_precision != before:
+            settings.fp32_precision = before
 
 
 def _processor() -> str:

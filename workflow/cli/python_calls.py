@@ -18,6 +18,7 @@ from workflow.config.loader import Config
 from workflow.driver.checkpoints.resume import LoadedCheckpoint, find
 from workflow.driver.launch import ConfigLike, PathLike, launch
 from workflow.errors import BillowError, ConfigError, RunFailed
+from workflow.guest import as_guest
 from workflow.monitor.run_data import RunData, load_run
 from workflow.monitor.run_warnings import holding_warnings
 from workflow.utils.commands import FROM_PYTHON, spelled
@@ -30,7 +31,8 @@ DataLike = ConfigLike | Sequence[ConfigLike]
 def _called_from_python() -> Iterator[None]:
     token = FROM_PYTHON.set(True)
     try:
-        yield
+        with as_guest():
+            yield
     except BillowError as e:
         e.args = (spelled(str(e)),)
         raise

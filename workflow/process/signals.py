@@ -18,6 +18,8 @@ REPEAT_S = 0.2  # `timeout` signals a process and then its group: that is one re
 RESTORE_S = 0.01
 SIGACTION_BYTES = 256  # more than a `struct sigaction` takes
 
+_sigaction = ctypes.CDLL(None).sigaction
+
 
 class StopWaiting(KeyboardInterrupt):
     """A stop request ended a wait."""
@@ -69,12 +71,20 @@ def handling(handler: Callable[[int, FrameType | None], Any] | signal.Handlers) 
     Outside the main thread this does nothing, since only that thread receives signals.
     """
     main = threading.current_thread() is threading.main_thread()
+    native = {number: _native_action(number) for number in STOPS}
     before = {number: signal.signal(number, handler) for number in STOPS if main}
     try:
         yield
     finally:
         for number, previous in before.items():
             signal.signal(number, signal.SIG_DFL if previous is None else previous)
+            _sigaction(number, native[number], None)  # Python does not know a library's handler
+
+
+def _native_action(number: signal.Signals) -> ctypes.Array[ctypes.c_char]:
+    action = ctypes.create_string_buffer(SIGACTION_BYTES)
+    _sigaction(number, None, action)
+    return action
 
 
 @contextmanager
@@ -98,14 +108,12 @@ def keeping_handler(number: signal.Signals) -> Iterator[None]:
 
     Unlike `signal.signal`, this works in any thread.
     """
-    sigaction = ctypes.CDLL(None).sigaction
-    action = ctypes.create_string_buffer(SIGACTION_BYTES)
-    sigaction(number, None, action)
+    action = _native_action(number)
     over = threading.Event()
 
     def restore() -> None:
         while not over.wait(RESTORE_S):
-            sigaction(number, action, None)
+            _sigaction(number, action, None)
 
     thread = threading.Thread(target=restore, name="signal handler", daemon=True)
     thread.start()
@@ -114,4 +122,4 @@ def keeping_handler(number: signal.Signals) -> Iterator[None]:
     finally:
         over.set()
         thread.join()
-        sigaction(number, action, None)
+        _sigaction(number, action, None)

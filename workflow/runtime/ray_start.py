@@ -25,6 +25,7 @@ import ray
 import ray.exceptions
 
 from workflow.errors import BillowError, ClusterLost, ConfigError, MachineLimit
+from workflow.guest import RAY_VARIABLES, variables_restored
 from workflow.process.signals import STOPS, keeping_handler
 from workflow.runtime import ray_folders
 from workflow.runtime.node_monitor import NodeMonitor
@@ -47,6 +48,7 @@ HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
 _lock = threading.Lock()
 _users = 0  # runs in this process that share the Ray which `acquire` started
 _stopped = threading.Event()
+_changes = ExitStack()  # undoes what `start_ray` has done to this process
 _spill_links: list[Path] = []  # of the nodes that this process started
 
 
@@ -62,6 +64,8 @@ def start_ray(
         StopWaiting: `stopping` returned True while Ray was starting.
     """
     limits.check_limits(store_bytes=0 if address else object_store_mb * 2**20)
+    _changes.callback(guards.reload_variables)
+    _changes.enter_context(variables_restored(RAY_VARIABLES))
     os.environ |= QUIET
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     ids, amd = gpus.listed(), gpus.is_amd(os.environ)
@@ -70,14 +74,16 @@ def start_ray(
     if is_tested():
         from workflow.runtime.ray_private import tuned_start
 
-        tuned_start.quiet_driver()
+        _changes.enter_context(tuned_start.quiet_driver())
     init = partial(ray.init, log_to_driver=False, logging_level=logging.ERROR)
     if address is not None:
         _check_reachable(address)
+        guards.reload_variables()
         _init_in_thread(lambda _: _join(address, init))
         return
     os.environ.update(OWN_RAY | LOCAL_RAY | os.environ)
     guards.require_token()
+    guards.reload_variables()
     init = partial(
         init,
         address="local",
@@ -264,7 +270,11 @@ def acquire(
         if not _users:
             if ray.is_initialized():
                 return False
-            start_ray(address, object_store_mb, stopping=stopping)
+            try:
+                start_ray(address, object_store_mb, stopping=stopping)
+            except BaseException:
+                _changes.close()
+                raise
         _users += 1
         return True
 
@@ -279,6 +289,7 @@ def release() -> None:
                 ray.shutdown()
             _stopped.set()
             clean_up()
+            _changes.close()
 
 
 def _init_in_thread(init: Callable[[Callable[[], bool]], object]) -> None:

@@ -70,8 +70,16 @@ def require_token() -> None:
     configured = {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"} & os.environ.keys()
     if not configured and not Path("~/.ray/auth_token").expanduser().exists():
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
-    if reload := getattr(getattr(ray, "_config", None), "initialize", None):
-        reload("")  # Ray read RAY_AUTH_MODE when it was imported
+
+
+def reload_variables() -> None:
+    """Make Ray forget the settings and the token that it has read from the environment.
+
+    The settings come first: Ray aborts if one of its threads needs a token and finds none.
+    """
+    with suppress(ImportError, AttributeError):  # an older Ray has no tokens
+        pkgutil.resolve_name("ray._raylet:Config").initialize("")
+        pkgutil.resolve_name("ray._raylet:AuthenticationTokenLoader").instance().reset_cache()
 
 
 class DriverSearchPath(JobConfig):

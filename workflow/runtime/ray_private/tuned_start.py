@@ -51,11 +51,14 @@ FATAL = re.compile(r"(?:Check failed|what\(\)|^\w*Error):.{0,300}", re.MULTILINE
 _ENGINE: Any = ray._raylet  # its type stubs are incomplete
 
 
-def quiet_driver() -> None:
+@contextmanager
+def quiet_driver() -> Iterator[None]:
     """Print no page for each dead actor, and no C++ stack for a stop by SIGTERM."""
-    worker: Any = ray._private.worker
-    worker.print_to_stdstream = lambda data, **_: log.debug("%s", data)
-    ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER = True
+    with (
+        replaced("ray._private.worker:print_to_stdstream", lambda data, **_: log.debug("%s", data)),
+        replaced("ray._private.ray_constants:RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True),
+    ):
+        yield
 
 
 def requiring_local_node(address: str) -> AbstractContextManager[None]:
