@@ -21,6 +21,7 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from learners.data.inputs import VALID
 from workflow.abilities.ragged import is_ragged
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
+from workflow.process.stop_listener import StopListener
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key
 from workflow.utils.messages import Arrays, Channel
@@ -153,7 +154,8 @@ class StreamDataset(IterableDataset[TensorBatch]):
         self._reports: Channel | None = None
         channel, _ = self._open("attach")
         self._attachment: Channel | None = channel
-        weakref.finalize(self, _detach, channel, self._owner)
+        self._stops: StopListener | None = StopListener()  # the simulation then awaits a resume
+        weakref.finalize(self, _detach, channel, self._owner, self._stops)
 
     def __iter__(self) -> Iterator[TensorBatch]:
         if self._final is not None:
@@ -271,10 +273,11 @@ class StreamDataset(IterableDataset[TensorBatch]):
 
     def close(self) -> None:
         """Stop the run for all ranks and settle the ledger. Only iterating is then unavailable."""
-        if self._attachment is not None and os.getpid() == self._owner:
-            with closing(self._attachment) as channel:
+        if self._attachment is not None and self._stops and os.getpid() == self._owner:
+            with closing(self._attachment) as channel, closing(self._stops):
                 self._attachment = None
-                self._final = self._request(channel, {"held_out": True})
+                last = {"held_out": True, "signalled": self._stops.has_heard()}
+                self._final = self._request(channel, last)
 
     def __enter__(self) -> StreamDataset:
         return self
@@ -284,7 +287,7 @@ class StreamDataset(IterableDataset[TensorBatch]):
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker's copy does not own the run.
-        return {**vars(self), "_attachment": None, "_reports": None}
+        return {**vars(self), "_attachment": None, "_reports": None, "_stops": None}
 
     def _batches(self, **place: int | None) -> Iterator[TensorBatch]:
         """Connect only for the first batch: trainers probe a dataset before they load its state."""
@@ -377,11 +380,11 @@ def _position(state: Mapping[str, Any]) -> dict[str, Any]:
     return {name: state[name] for name in POSITION}
 
 
-def _detach(channel: Channel, owner: int) -> None:
+def _detach(channel: Channel, owner: int, stops: StopListener) -> None:
     """Stop the run of a dataset that was never closed, and wait for its summary."""
     if os.getpid() == owner:
-        with suppress(OSError, EOFError), closing(channel):
-            channel.send({"held_out": False})
+        with suppress(OSError, EOFError), closing(channel), closing(stops):
+            channel.send({"held_out": False, "signalled": stops.has_heard()})
             channel.receive()
 
 

@@ -1,7 +1,8 @@
 """Solvers whose pace a test controls, and a small run for their stream `state.sst`.
 
 A solver computes for as long as the file `hold-N` exists before output N. It creates `at-N` when it
-gets there, and saves a value of its final state in `result`.
+gets there, and saves a value of its final state in `result`. If `handles-signals` exists, the
+Writer's solver answers SIGTERM with the file `restart`.
 """
 
 import json
@@ -17,9 +18,12 @@ from workflow.utils.processes import python_environment
 
 OUTPUTS = 40
 WRITER = f"""
-import os, pathlib, time
+import os, pathlib, signal, time
 import billow, numpy as np
 
+stops = []
+if os.path.exists("handles-signals"):
+    signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
 y, x = np.indices((20, 28))
 T = 300 + 20 * np.sin(2 * np.pi * x / 28) + 10 * np.cos(4 * np.pi * y / 20)
 while os.path.exists("hold-open"):
@@ -31,6 +35,9 @@ with billow.Writer("state.sst") as writer:
             time.sleep(0.02)
         writer.write(output, {{"T": T}})
         T = 0.5 * (T + np.roll(T, 1, 1))
+        if stops:
+            pathlib.Path("restart").touch()
+            break
 pathlib.Path("result").write_text(repr(T[0, 0]))
 """
 CONFIG = {
@@ -75,8 +82,9 @@ def start_in(folder, name, *arguments, **options):
     return started(folder / name, *arguments, cwd=folder, **options)
 
 
-def start_writer(folder):
-    return start_in(folder, "solver", command=[sys.executable, "-c", WRITER])
+def start_writer(folder, stream="state.sst"):
+    script = WRITER.replace("state.sst", stream)
+    return start_in(folder, "solver", command=[sys.executable, "-c", script])
 
 
 def paced_example(source: Path) -> str:

@@ -83,7 +83,7 @@ class DatasetRun(BaseRun):
     With `saved`, it continues that checkpoint, and the ranks begin with step `first`.
 
     Attributes:
-        closed: Why the run should stop; set by another thread.
+        closed: Why the run should stop, or "".
     """
 
     def __init__(
@@ -100,6 +100,7 @@ class DatasetRun(BaseRun):
         self.exchange = BatchExchange(plan.config.parts, first)
         self.meter = BottleneckMeter(self, inline=not ray, overlapping=True)
         self.closed = ""
+        self._closing_signal = ""
         self._restored = threading.Event()  # `held_out` is complete
         self._validation_lock = threading.Lock()
         self._progress = (0, 0)  # steps and iterations at the last pass of the loop
@@ -146,6 +147,16 @@ class DatasetRun(BaseRun):
             self._restored.set()
             why = self.checkpointer.error if self.checkpointer else ""
             self._requests.refuse(why or f"the run failed: {self.reason}", for_good=True)
+
+    def close(self, why: str, *, by_signal: bool) -> None:
+        """Make the run stop. Any thread may call this, and the first reason counts."""
+        if not self.closed:
+            self._closing_signal = self.stop_asked or ("a signal" if by_signal else "")
+            self.closed = why
+
+    def _stopping_signal(self) -> str:
+        """The server itself sends SIGTERM to a closed run that is still connecting."""
+        return self._closing_signal if self.closed else self.stop_asked
 
     def connecting(self) -> bool:
         """Return whether the loop may be blocked in opening the stream."""

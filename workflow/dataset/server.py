@@ -140,14 +140,14 @@ class BatchServer:
         try:
             channel.send({})
             last = channel.receive()
-            self._stop(f"rank {rank} closed the dataset")
+            self._stop(f"rank {rank} closed the dataset", by_signal=last["signalled"])
             self._state(channel, {**request, **last})
         finally:
-            self._stop(f"rank {rank} exited")
+            self._stop(f"rank {rank} exited", by_signal=True)
             self._detached[rank].set()
 
-    def _stop(self, why: str) -> None:
-        self._run.closed = self._run.closed or why
+    def _stop(self, why: str, *, by_signal: bool = False) -> None:
+        self._run.close(why, by_signal=by_signal)
         if not self._over.wait(INTERRUPT_S) and self._run.connecting():
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         if not self._over.wait(STOP_S):

@@ -59,7 +59,6 @@ from workflow.scoring.lookup import spectrum_mirrors
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import LIMITS, Heartbeat
-from workflow.streams.sst.contact import Contact
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
@@ -148,7 +147,6 @@ class BaseRun(ABC):
         self.checkpointer: SnapshotWriter[Any] | None = None
         self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
         self.departure = Departure(self.config, folder, inline=inline)
-        self._announced: Contact | None = None
         self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
             self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
@@ -180,7 +178,7 @@ class BaseRun(ABC):
         )
         executor: Executor | None = None
         self._heartbeat = Heartbeat(self.journal)
-        self.departure.announce_presence()
+        self.departure.announce_start()
         try:
             if self.config.validation.data:  # before a simulation has to wait for it
                 self._stop.waiting = True
@@ -556,9 +554,7 @@ class BaseRun(ABC):
         if self._saved is not None and self.supervisor.reopen_replaced_file():
             resume.account_for_replaced_file(self.data_path.driver, self._saved)
         self.supervisor.watch()
-        if self.ingest.contact != self._announced:  # the stream's folder may be new
-            self._announced = self.ingest.contact
-            self.departure.announce_presence()
+        self.departure.turn(self.ingest.contact)
         begun = self.ingest.in_flight.begun
         ways = {"": self.ingest.contact} | self.ingest.stream_join.contacts()
         for name, recorder in self.recorders.items():
@@ -652,7 +648,7 @@ class BaseRun(ABC):
         """Disconnect all readers, which unblocks a writer that is waiting for them."""
         self.departure.announce_end(
             self.status,
-            signal="" if self.kind in LIMITS else self.stop_asked,
+            signal="" if self.kind in LIMITS else self._stopping_signal(),
             writer_has_left=hasattr(self, "supervisor") and self.supervisor.writer_has_left(),
         )
         if executor is not None and hasattr(self, "ingest"):
@@ -662,6 +658,9 @@ class BaseRun(ABC):
             for name, recorder in self.recorders.items():
                 recorder.finish(seen[name])
             gather_results(executor, self.ingest.leave(), within_s=LEAVE_S)
+
+    def _stopping_signal(self) -> str:
+        return self.stop_asked
 
     def replaced(self) -> int:
         """Return the number of actor and producer restarts, including those before a resume."""

@@ -147,7 +147,7 @@ def continue_run(
                     check_continuable(built, find(folder))
                 announce(continuation.describe_finished(folder, summary))
                 live = LiveStreams(built.config, inline=inline)
-                live.leave_for_good(f"the run in {folder} has finished")
+                live.leave_for_good(folder, f"the run in {folder} has finished")
                 return folder, summary
             before = FolderState(folder) if list_checkpoints(folder) else None
             saved = continuation.prepare(folder, built, driver_dead=driver_dead)

@@ -199,7 +199,8 @@ class Supervisor:
     def _start_simulation(self, allocation: Allocation) -> None:
         """Start --simulation, or start it again if it was lost along with the run."""
         if self._settings.simulation and (self._simulation is None or self._simulation.poll()):
-            self._live.announce(f"the run in {self._folder} is starting", returns=True)
+            why = f"the run in {self._folder} is starting"
+            self._live.expect(self._folder, why, is_running=True, alone=True)
             self._simulation = Simulation(allocation, self._folder)
 
     def _simulation_pids(self) -> list[int]:
@@ -213,9 +214,8 @@ class Supervisor:
         """Tell the simulation that no run returns, unless the run has said so or seen it leave."""
         notice = self._live.notice()
         if notice is not None and notice.returns and not self._doctor:
-            self._live.announce(
-                f"the job of the run in {self._folder} has no more training to do", returns=False
-            )
+            why = f"the job of the run in {self._folder} has no more training to do"
+            self._live.dismiss(self._folder, why)
 
     def _finish_simulation(self, code: int) -> int | None:
         """Let the simulation go on after the run. Return the exit code, or None to requeue."""
@@ -239,6 +239,7 @@ class Supervisor:
             if self._stopping() and self._makes_progress() and not self._has_ended():
                 return None  # it continues in the next allocation, as it would with training
             if releases.is_due():
+                self._announce_end()  # a Writer that has started since then waits for a first run
                 self._live.release_writers()
             time.sleep(POLL_S)
         if simulation.poll() == 0:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import importlib
 import secrets
 import shutil
@@ -21,6 +20,7 @@ from workflow.jobs.findings import Finding, results_of
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.ray_executor import RayExecutor, advertise_node_interface
 from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.gate import NO_LOCKS, Gate
 from workflow.utils.files import nearest_existing
 
 
@@ -47,12 +47,14 @@ class NodeProbe:
     def folder(self, scratch: Path) -> str:
         if not scratch.is_dir():
             raise ConfigError(f"{scratch.parent} is not shared with the driver's node.")
-        with (scratch / secrets.token_hex(8)).open("w") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX)
-            except OSError:
-                return f"{scratch.parent} is shared and writable; no flock, so lock files are used"
-        return f"{scratch.parent} is shared and writable"
+        (scratch / secrets.token_hex(8)).touch()
+        shared = f"{scratch.parent} is shared and writable"
+        gate = Gate(scratch / "doctor")
+        if gate.problem:
+            return f"{shared}, but has no file locks. {NO_LOCKS}"
+        if not gate.is_closed():
+            return f"{shared}, but its file locks do not reach other nodes. {NO_LOCKS}"
+        return f"{shared}, and has file locks"
 
     def shared_memory(self) -> str:
         return self_test.shared_memory()
@@ -118,6 +120,8 @@ def check_nodes(
             yield Finding(nodes[0].host, "run folder", False, str(e))
         else:
             try:
+                gate = Gate(scratch / "doctor")
+                gate.try_to_close()  # each node must see this lock of the driver
                 yield from findings("run folder", everywhere("folder", scratch))
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)

@@ -168,6 +168,10 @@ class HelperProcess(Generic[S]):
         """Discard a prepared call."""
         self._channel.withdraw(call)
 
+    def fileno(self) -> int:
+        """Return a descriptor that is readable when `result` would not block."""
+        return self._channel.fileno()
+
     def wait(self, timeout_s: float | None) -> bool:
         """Return True as soon as `result` would not block, or False after `timeout_s`."""
         timeout_ms = None if timeout_s is None else 1000 * max(timeout_s, 0.0)

@@ -8,6 +8,7 @@ import site
 import socket
 import sys
 import sysconfig
+import time
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -115,6 +116,13 @@ def start_time(pid: int) -> str | None:
 def _start_ticks(process: psutil.Process) -> str:
     booted = psutil.boot_time()
     return str(round((process.create_time() - booted) * os.sysconf("SC_CLK_TCK")))
+
+
+def started_at_s() -> float:
+    """Return the Unix time at which this process started. psutil's is off by up to a second."""
+    ticks = int(start_time(os.getpid()) or 0) + 1  # the kernel rounds down
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age_s
 
 
 def parse_start_time(stat: str) -> str | None:

@@ -116,29 +116,22 @@ def test_a_closed_stream_does_not_finish_a_run_but_a_limit_does(folder, capsys):
     assert "Nothing was submitted" in capsys.readouterr().out
 
 
-@pytest.mark.slow
-def test_a_writer_starts_without_a_run_that_has_finished(folder):
-    RunStatusFile("state.sst").write(RunNotice(returns=False, why="the run has finished"))
-    with start_writer(folder) as solver:
-        assert solver.wait(60) == 0
-    assert "discarding outputs, as the run has finished" in solver.output()
-
-
 def test_a_new_run_gets_every_output_despite_the_notice_of_a_finished_one(folder):
     RunStatusFile("state.sst").write(RunNotice(returns=False, why="the run has finished"))
     with start_writer(folder) as solver:
-        wait_until(lambda: "its last run is over" in solver.output(), solver)
+        wait_until(lambda: "waiting for a run to connect" in solver.output(), solver)
         summary = go_on()
     assert summary["frames_seen"] == summary["frames_produced"] == OUTPUTS
 
 
 def test_deleting_the_notice_ends_the_wait_for_a_resume(folder):
     notice = RunStatusFile("state.sst")
-    notice.write(RunNotice(returns=True, why="the run was stopped"))
     with start_writer(folder) as solver:
         reader = streams.open_reader("sst", folder / "state.sst", name="a", apart=True)
         wait_until((folder / "at-1").exists, solver)
+        notice.write(RunNotice(returns=True, why="the run was stopped"))
         reader.close()
-        wait_until(lambda: f"delete {folder / 'state.run'}" in solver.output(), solver)
+        advice = f"stopped. To go on without it, delete {folder / 'state.run'}"
+        wait_until(lambda: advice in solver.output(), solver)
         notice.remove()
         assert solver.wait(60) == 0

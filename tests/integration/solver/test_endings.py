@@ -4,8 +4,9 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +29,12 @@ pytestmark = pytest.mark.slow
 
 EXIT_CODES = {"limit": 0, "error": 3, "SIGTERM": 130, "SIGKILL": -signal.SIGKILL}
 HELD_AT = {"before the first output": 0, "during admission": 2, "in mid-stream": 30}
+NO_LOCKS = """
+import errno, fcntl
+def refuse(*_):
+    raise OSError(errno.ENOSYS, "Function not implemented")
+fcntl.lockf = fcntl.flock = refuse
+"""
 
 
 @dataclass(frozen=True)
@@ -113,8 +120,8 @@ def end(run, ending, folder):
 def kill_leftovers(folder, solver):
     """Kill the readers' processes, as the end of their job would."""
     for process in psutil.process_iter():
-        with suppress(psutil.Error):
-            is_of_test = process.pid in (os.getpid(), solver.pid)
+        with suppress(psutil.Error, ProcessLookupError):
+            is_of_test = process.pid == os.getpid() or os.getsid(process.pid) == solver.pid
             if not is_of_test and str(folder / "state.gate") in [
                 file.path for file in process.open_files()
             ]:
@@ -209,3 +216,127 @@ def test_admission_outlasts_every_timeout_and_is_shown(solver, tmp_path):
             assert run.wait(90) == 0, run.output()
         solver.assert_finishes(process, tmp_path)
     assert read_summary(tmp_path / "run")["iterations"] >= OUTPUTS - 3
+
+
+# ---------------------------------------------------------------- restarts, signals and folders
+
+
+def test_the_next_job_of_a_solver_finishes_if_the_run_does_meanwhile(solver, tmp_path):
+    write_config(tmp_path)
+    words = ["run", "run.yaml", "--inline", "--out=run", "limits.steps_after_end=100000"]
+    with start_in(tmp_path, "billow", *words) as run:
+        with solver.start(tmp_path) as first:
+            solver.assert_finishes(first, tmp_path)
+        with solver.start(tmp_path) as second:
+            wait_until(lambda: read_contact(tmp_path / "state.sst")[0], second)
+            (tmp_path / "fail").touch()
+            assert run.wait(90) == EXIT_CODES["error"], run.output()
+            solver.assert_finishes(second, tmp_path)
+
+
+def test_a_run_without_locks_warns_and_leaves_no_request(solver, tmp_path):
+    (tmp_path / "hold-2").touch()
+    write_config(tmp_path)
+    in_job = without_locks(tmp_path) | {"PBS_JOBID": "7"}
+    with solver.start(tmp_path) as process:
+        pass_the_rendezvous(tmp_path, process)
+        with resume(solver, tmp_path, "--inline", env=in_job) as run:
+            wait_until(lambda: "Waiting for that output" in run.output(), run)
+            (tmp_path / "hold-2").unlink()
+            assert run.wait(90) == 0, run.output()
+        kill_leftovers(tmp_path, process)
+        solver.assert_finishes(process, tmp_path)
+    assert "state.gate cannot be locked (Function not implemented)" in run.output()
+
+
+def without_locks(folder):
+    """Return an environment in which locks fail, as on Lustre with `noflock`."""
+    (folder / "site").mkdir()
+    (folder / "site/sitecustomize.py").write_text(NO_LOCKS)
+    environment = python_environment()
+    return environment | {
+        "PYTHONPATH": f"{folder / 'site'}:{environment['PYTHONPATH']}",
+        "PYTHONNOUSERSITE": "1",  # makes it a new interpreter, which imports that file
+    }
+
+
+def start_training(folder, *overrides):
+    write_config(folder)
+    words = ["run", "run.yaml", "--inline", "--out=run", *overrides]
+    return start_in(folder, "billow", *words)
+
+
+def has_read(folder):
+    journal = run_file(folder / "run")
+    return journal.exists() and '"stream/iteration"' in journal.read_text()
+
+
+@pytest.mark.parametrize("moment", ["while it waits", "while it computes", "under a frozen run"])
+def test_a_stop_signal_lets_the_solver_write_its_restart_file(moment, tmp_path):
+    for name in ("handles-signals", "hold-20"):
+        (tmp_path / name).touch()
+    with start_writer(tmp_path) as solver, start_training(tmp_path) as run:
+        wait_until(lambda: (tmp_path / "at-20").exists() and has_read(tmp_path), run)
+        if moment == "under a frozen run":
+            os.killpg(run.pid, signal.SIGSTOP)
+        else:
+            end(run, "SIGTERM", tmp_path)
+        if moment == "while it computes":
+            solver.terminate()
+        (tmp_path / "hold-20").unlink()
+        if moment == "while it waits":
+            wait_until(lambda: "stopped by SIGTERM" in solver.output(), solver)
+        if moment == "under a frozen run":
+            time.sleep(2)  # until its queue is full
+        if moment != "while it computes":
+            solver.terminate()
+        assert solver.wait(60) == 0, solver.output()
+    assert (tmp_path / "restart").exists()
+    assert "stop signal" in solver.output()
+
+
+def mount(stack, *words):
+    if subprocess.run(["mount", *words], check=False).returncode:
+        pytest.skip("needs the right to mount")
+    stack.callback(subprocess.run, ["umount", "--lazy", words[-1]], check=True)
+
+
+def spoil(out, fault, stack):
+    if fault == "full":
+        with suppress(OSError), (out / "ballast").open("wb", buffering=0) as ballast:
+            while True:
+                ballast.write(bytes(4096))
+    elif fault == "read-only":
+        mount(stack, "--bind", "--options=ro", out, out)
+    else:
+        shutil.rmtree(out)
+
+
+@pytest.mark.parametrize("ending", ["none", "error", "SIGKILL"])
+@pytest.mark.parametrize("fault", ["full", "read-only", "gone"])
+def test_the_solver_finishes_whatever_becomes_of_the_folder(fault, ending, tmp_path):
+    out = tmp_path / "out"
+    out.mkdir()
+    (tmp_path / "hold-20").touch()
+    with ExitStack() as stack:
+        if fault == "full":
+            mount(stack, "--types=tmpfs", "--options=size=256k", "tmpfs", out)
+        solver = stack.enter_context(start_writer(tmp_path, "out/state.sst"))
+        overrides = "source.contact=out/state.sst", "limits.steps_while_lost=0"
+        (tmp_path / "slow").touch()
+        run = stack.enter_context(start_training(tmp_path, *overrides))
+        wait_until(lambda: has_read(tmp_path), run)
+        spoil(out, fault, stack)
+        if ending == "none":
+            (tmp_path / "slow").unlink()
+        else:
+            end(run, ending, tmp_path)
+        (tmp_path / "hold-20").unlink()
+        if (fault, ending) == ("full", "SIGKILL"):
+            wait_until(lambda: (tmp_path / "at-5").exists(), solver)
+            (out / "state.run").unlink()
+        assert solver.wait(60) == 0, solver.output()
+        if ending == "none":
+            assert run.wait(90) == 0, run.output()
+            assert read_summary(tmp_path / "run")["frames_seen"] == OUTPUTS
+    assert (tmp_path / "result").exists()

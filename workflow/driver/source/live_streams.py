@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from pathlib import Path
 
 from workflow import streams
 from workflow.config.loader import Config
@@ -15,8 +16,9 @@ from workflow.errors import BillowError, ConfigError
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.readers.proxy import ProxyReader
 from workflow.streams.sst.contact import Contact, read_contact
-from workflow.streams.sst.gate import Gate
-from workflow.streams.sst.run_status import RunNotice, RunStatusFile
+from workflow.streams.sst.gate import NO_LOCKS, Gate
+from workflow.streams.sst.run_status import FIRST_RUN, ExpectedRun, RunNotice, RunStatusFile
+from workflow.utils.processes import process_identity
 from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
@@ -27,6 +29,10 @@ BATCH_JOBS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "FLUX_JOB_ID")  # their 
 WAITING_READER = (
     "A reader still waits for the simulation's next output. Killing it before then, as the end of "
     "a job does, would crash the simulation."
+)
+NO_RELEASE = (
+    "Billow therefore does not connect to release the simulation. If that waits for its first "
+    "reader and has no billow.Writer, start another run or end it."
 )
 
 
@@ -52,28 +58,67 @@ class LiveStreams:
         return bool(self._readers)
 
     def notice(self) -> RunNotice | None:
-        """Return what a run has last announced."""
-        return next((RunStatusFile(path).read() for path in self._readers), None)
+        """Return what the note beside the main stream says."""
+        return next((note.read() for note in self._notes()), None)
 
-    def announce(self, why: str, *, returns: bool) -> None:
-        """Tell the writers whether to wait while no reader is connected; see `RunNotice`."""
-        for path in self._readers:
-            RunStatusFile(path).write(RunNotice(returns=returns, why=why))
+    def _notes(self) -> list[RunStatusFile]:
+        return [RunStatusFile(path) for path in self._readers]
 
-    def withdraw_notice(self) -> None:
-        """Let the next writers wait for a first run, and for nothing else."""
+    def expect(self, run: Path | None, why: str, *, is_running: bool, alone: bool = False) -> None:
+        """Tell the writers to wait for a run while no reader is connected.
+
+        Args:
+            run: Its folder, or None while that is unknown.
+            why: A clause for their messages.
+            is_running: Whether this process goes on.
+            alone: Replace all other runs. Those that are still running add themselves again.
+        """
+        own = ExpectedRun(why=why, process=process_identity() if is_running else None)
+        for note in self._notes():
+            others = {} if alone else _other_runs(note, run)
+            note.write(RunNotice.expecting({**others, _key(run): own}))
+
+    def lacks(self, run: Path) -> bool:
+        """Return whether a note has been replaced by one that does not mention a run."""
+        notices = (note.read() for note in self._notes())
+        return any(notice is not None and _key(run) not in notice.runs for notice in notices)
+
+    def dismiss(self, run: Path | None, why: str | None) -> None:
+        """Tell the writers not to wait for a run. They still wait for any others.
+
+        Without a `why`, the note is deleted, so that the simulation's next job waits again.
+        """
+        for note in self._notes():
+            if others := _other_runs(note, run):
+                note.write(RunNotice.expecting(others))
+            elif why is None:
+                note.remove()
+            else:
+                note.write(RunNotice(returns=False, why=why))
+
+    def await_first_run(self) -> None:
+        """Let the writers wait as if no run had been started."""
+        for note in self._notes():
+            note.write(FIRST_RUN)
+
+    def warn_of_missing_locks(self) -> None:
         for path in self._readers:
-            RunStatusFile(path).remove()
+            if os.path.isdir(os.path.dirname(path)) and (problem := Gate(path).problem):
+                log.warning("%s. %s", problem, NO_LOCKS)
 
     def release_writers(self) -> None:
         """Connect and leave, for writers whose Open may be waiting for this run's readers."""
         for path, readers in self._readers.items():
             contact, _ = read_contact(path)
-            if contact is None:
+            notice = RunStatusFile(path).read()
+            if contact is None or (notice and notice.runs):
                 continue
             gate = Gate(path)
             for _ in range(readers - gate.admitted(contact)):
-                if not (gate.is_closed() or gate.has_waiting_readers()):
+                if gate.problem:
+                    log.warning("%s. %s", gate.problem, NO_RELEASE, extra=UNLISTED)
+                    break
+                if not (gate.is_closed() or gate.count_requests(contact)):
                     self._visit(contact)
 
     def _visit(self, contact: Contact) -> None:
@@ -93,8 +138,15 @@ class LiveStreams:
 
     def has_pending_request(self) -> bool:
         """Return whether the death of a reader would crash its writer; see `streams.sst.gate`."""
-        gates = (Gate(path) for path in self._readers if read_contact(path)[0] is not None)
-        return any(gate.has_waiting_readers() and not gate.is_closed() for gate in gates)
+        for path in self._readers:
+            contact, _ = read_contact(path)
+            if contact is None:
+                continue
+            gate = Gate(path)
+            is_about_to_request = gate.has_waiting_readers() and not gate.is_closed()
+            if is_about_to_request or gate.count_requests(contact):
+                return True
+        return False
 
     def await_admission(self, stopping: Callable[[], bool] = bool) -> None:
         """In a batch job, wait until no request is pending. Elsewhere, its process just stays."""
@@ -107,8 +159,18 @@ class LiveStreams:
         while self.has_pending_request() and not stopping():
             time.sleep(POLL_S)
 
-    def leave_for_good(self, why: str) -> None:
+    def leave_for_good(self, run: Path | None, why: str) -> None:
         """Let the simulation go on, in place of a run that does not start."""
-        self.announce(why, returns=False)
+        self.dismiss(run, why)
         self.release_writers()
         self.await_admission()
+
+
+def _key(run: Path | None) -> str:
+    return "" if run is None else str(run.resolve())
+
+
+def _other_runs(note: RunStatusFile, run: Path | None) -> dict[str, ExpectedRun]:
+    notice = note.read()
+    runs = {} if notice is None else notice.runs
+    return {folder: other for folder, other in runs.items() if folder not in ("", _key(run))}

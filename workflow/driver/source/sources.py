@@ -217,7 +217,10 @@ class _BaseSource:
 def final_state(note: WriterStatusFile) -> StreamState | None:
     """Return how a stream ended according to its writer's status file, or None."""
     states = {WriterState.CLOSED: StreamState.ENDED, WriterState.LOST: StreamState.PRODUCER_LOST}
-    return states.get(note.life())
+    life = note.life()
+    if life is WriterState.LOST and not os.access(note.file.parent, os.W_OK):
+        return None  # it may have closed the stream without being able to record that
+    return states.get(life)
 
 
 class ExternalSource(_BaseSource):

@@ -95,6 +95,26 @@ def stored_type(dtype: np.dtype[Any], name: str) -> np.dtype[Any]:
     return np.dtype({"?": "u1", "e": "f4"}.get(dtype.char) or f"{dtype.kind}{dtype.itemsize}")
 
 
+class VariableTypes:
+    """The stored type and the number of dimensions that each variable of a stream first had."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[np.dtype[Any], int]] = {}
+
+    def check(self, variables: Mapping[str, GlobalArray]) -> None:
+        """Raise DataError if a variable has changed or cannot be stored. Otherwise note them."""
+        found = {n: (stored_type(v.dtype, n), len(v.shape)) for n, v in variables.items()}
+        for name, (dtype, dimensions) in found.items():
+            first = self._known.get(name, (dtype, dimensions))
+            if first != (dtype, dimensions):
+                raise DataError(
+                    f"{name} had {first[1]} dimensions of {first[0]} in the first iteration, but "
+                    f"now has shape {variables[name].shape} of {dtype}. The dtype and the number "
+                    "of dimensions must not change."
+                )
+        self._known |= found
+
+
 def check_encoding(encoding: str) -> Encoding:
     """Return the encoding, or raise ConfigError if it is unknown."""
     if encoding not in get_args(Encoding):

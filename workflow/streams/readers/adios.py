@@ -476,7 +476,8 @@ class AdiosReader(StepReader):
 
     def _at_end(self, opened: OpenEngine) -> bool:
         """Handle EndOfStream, trusting the status file first. Return True if a file may follow."""
-        lost = opened.note.life() is WriterState.LOST
+        # Only a file is closed by a destructor. A stream's writer may fail to update its status.
+        lost = opened.note.is_abandoned() if self._live else opened.note.life() is WriterState.LOST
         if not self._live and self._files.is_series and (not lost or self._files.has_more()):
             return self._leave_file(closed=not lost)
         if lost:

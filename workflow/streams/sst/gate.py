@@ -1,17 +1,19 @@
-"""File locks that say which readers wait for admission to a stream, and let a writer delay them.
+"""Which readers wait for admission to a stream, and the file lock with which a writer delays them.
 
 SST queues a reader's request until the writer's next step. If the reader dies meanwhile, ADIOS2
 2.12.1 uses the freed connection in that step, and the writer crashes. No request can be undone.
 
 `billow.Writer` therefore closes the gate while its simulation computes. Readers wait in front of
-it, where their death does no harm. Other writers leave it open. The locks end with their process
-and are seen on other hosts. On a file system without locks, the gate is always open.
+it, where their death does no harm. Other writers leave it open, as does a file system without
+locks. A reader that has passed it keeps an empty file until it is admitted. That needs neither
+locks nor free space, so a job can always tell whether its end would crash the writer.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import tempfile
 import weakref
 import zlib
 from collections.abc import Iterator
@@ -19,22 +21,37 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from workflow.streams.sst.contact import Contact, contact_name
+from workflow.utils.processes import is_alive, machine_id, start_time
 
 SUFFIX = ".gate"
 # The locked bytes. Readers share both until they are admitted, and a writer takes the second alone.
 WAITING = 0
 REQUESTING = 1
+NO_LOCKS = (
+    "A live stream there can break if a run is killed while it waits for admission. Put the stream "
+    "on a file system with POSIX locks."
+)
 
 
 class Gate:
-    """The gate of a stream. A process must use only one at a time for the same stream."""
+    """The gate of a stream. A process must use only one at a time for the same stream.
+
+    Attributes:
+        problem: Why locks have failed, or "". The gate is then open, and nobody seems to wait.
+    """
 
     def __init__(self, stream: Path | str) -> None:
+        path = Path(contact_name(stream) + SUFFIX)
+        self._folders = (path.parent, Path(tempfile.gettempdir()))  # the first may be read-only
         self._file: int | None = None
-        with suppress(OSError):  # this host may not see the stream's folder
-            flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
-            self._file = os.open(contact_name(stream) + SUFFIX, flags, 0o666)
+        self.problem = ""
+        try:
+            self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666)
             weakref.finalize(self, os.close, self._file)
+        except OSError as e:
+            self.problem = f"{path} cannot be opened ({e.strerror})"
+        self._path = path
+        self.has_waiting_readers()  # tries a lock
 
     @contextmanager
     def passing(self, contact: Contact) -> Iterator[None]:
@@ -42,13 +59,43 @@ class Gate:
         try:
             self._lock(WAITING, fcntl.LOCK_SH)
             self._lock(REQUESTING, fcntl.LOCK_SH)
-            yield
+            with self._requesting(contact):
+                yield
             if self._file is not None:
                 with suppress(OSError):
-                    os.write(self._file, _mark(contact))
+                    os.write(self._file, f"{_mark(contact.text)}\n".encode())
         finally:
             self._lock(REQUESTING, fcntl.LOCK_UN)
             self._lock(WAITING, fcntl.LOCK_UN)
+
+    @contextmanager
+    def _requesting(self, contact: Contact) -> Iterator[None]:
+        name = f"{_request_prefix(contact.text)}{_mark(machine_id())}-{os.getpid()}"
+        files = [folder / f"{name}-{start_time(os.getpid())}" for folder in self._folders]
+        for file in files:
+            with suppress(OSError):
+                file.touch()
+                break
+        try:
+            yield
+        finally:
+            for file in files:
+                with suppress(OSError):
+                    file.unlink()
+
+    def count_requests(self, contact: Contact) -> int:
+        """Return how many readers have passed the gate, and are not admitted yet.
+
+        A reader on another machine is assumed to be alive.
+        """
+        prefix = _request_prefix(contact.text)
+        names: set[str] = set()
+        for folder in self._folders:
+            with suppress(OSError):
+                names.update(name for name in os.listdir(folder) if name.startswith(prefix))
+        readers = (name.removeprefix(prefix).split("-") for name in names)
+        here = _mark(machine_id())
+        return sum(machine != here or is_alive(int(pid), born) for machine, pid, born in readers)
 
     def open(self) -> None:
         """Let readers send their requests."""
@@ -70,7 +117,8 @@ class Gate:
         """Return how many of Billow's readers the writer of a contact has admitted."""
         if self._file is None:
             return 0
-        return os.pread(self._file, os.fstat(self._file).st_size, 0).count(_mark(contact))
+        marks = os.pread(self._file, os.fstat(self._file).st_size, 0)
+        return marks.count(f"{_mark(contact.text)}\n".encode())
 
     def _is_locked(self, byte: int, *, against: int) -> bool:
         if not self._lock(byte, against | fcntl.LOCK_NB):
@@ -84,10 +132,16 @@ class Gate:
             return True
         try:
             fcntl.lockf(self._file, operation, 1, byte)
-        except OSError as e:  # any other error means that the file system has no locks
-            return not isinstance(e, BlockingIOError | PermissionError)
+        except (BlockingIOError, PermissionError):
+            return False
+        except OSError as e:
+            self.problem = f"{self._path} cannot be locked ({e.strerror})"
         return True
 
 
-def _mark(contact: Contact) -> bytes:
-    return b"%08x\n" % zlib.crc32(contact.text.encode())
+def _mark(text: str) -> str:
+    return f"{zlib.crc32(text.encode()):08x}"
+
+
+def _request_prefix(contact: str) -> str:
+    return f".billow-request-{_mark(contact)}-"

@@ -25,13 +25,14 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 
 from workflow.state.file_times import ChangeWatch, written_by_s
-from workflow.streams.sst.routes import writer_port
+from workflow.streams.sst.routes import connections_to, writer_port
 from workflow.utils.backoff import Backoff
+from workflow.utils.files import replacing
 from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
@@ -67,16 +68,20 @@ class WriterStatusFile:
     file: Path
     contact: str = ""
 
-    def write(self, state: str, *, checksums: Mapping[str, int] | None = None) -> None:
+    def write(self, state: str, *, checksums: Mapping[str, int] | None = None) -> bool:
         """Record "open", "closed" or "abandoned", with the checksums of any closed files.
 
         Only "open" takes ownership of the file, so that a replaced writer that exits late cannot
         overwrite its successor's state.
+
+        Returns:
+            False if the file cannot be written. Readers then judge the stream like that of another
+            program, or see that an abandoned one was never closed.
         """
         mine = {"pid": os.getpid(), "born": start_time(os.getpid()), "host": machine_id()}
         known = self._stored()
         if state != "open" and any(known.get(k, v) != v for k, v in mine.items()):
-            return
+            return True
         facts = {
             "version": STATUS_VERSION,
             "state": state,
@@ -88,9 +93,21 @@ class WriterStatusFile:
         contact = contact_text(contact_file) if state == "open" else known.get("contact")
         if contact:
             facts["contact"] = contact
-        new = self.file.with_name(f"{self.file.name}.{os.getpid()}")
-        new.write_text(json.dumps(facts))
-        new.replace(self.file)
+        with contextlib.suppress(OSError):
+            with replacing(self.file) as new:
+                new.write_text(json.dumps(facts))
+            return True
+        if state != "abandoned":
+            with contextlib.suppress(OSError):
+                self.file.unlink()
+        return False
+
+    def is_abandoned(self) -> bool:
+        return self._facts().get("state") == "abandoned"
+
+    def pid(self) -> object:
+        """Return the process id of the last writer, or None."""
+        return self._stored().get("pid")
 
     def life(self) -> WriterState:
         """Return the recorded state, checked against the local process table."""
@@ -232,6 +249,12 @@ class ReaderStatusFile:
             return
 
 
+class _ListedReader(NamedTuple):
+    phase: ReaderPhase
+    watch: ProcessWatch | ConnectionWatch
+    ports: set[tuple[int, int]]  # the writer's and its own
+
+
 @dataclass
 class ReaderRegistry:
     """The writer's view of a stream's readers.
@@ -244,22 +267,27 @@ class ReaderRegistry:
 
     stream: str
     known: bool = field(default=False, init=False)
-    _readers: list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]] = field(
-        default_factory=list, init=False
-    )
+    _readers: list[_ListedReader] = field(default_factory=list, init=False)
     _watch: ChangeWatch = field(default_factory=ChangeWatch, init=False)
 
     def opened(self, expected: int) -> None:
         """Check whether all `expected` initial readers have status files."""
-        self.known = expected > 0 and sum(watch.lives() for _, watch in self._scan()) >= expected
+        self.known = expected > 0 and sum(r.watch.lives() for r in self._scan()) >= expected
 
     def inside(self) -> bool:
         """Return whether a reader is connected, or assumed to be."""
-        return not self.known or self._any(ReaderPhase.INSIDE)
+        if not self.known or self._any(ReaderPhase.INSIDE):
+            return True
+        return not os.path.isdir(self.stream + FOLDER)  # the status files were deleted
 
     def coming(self) -> bool:
         """Return whether a reader is waiting to be admitted."""
-        return self.known and self._any(ReaderPhase.COMING)
+        return self._any(ReaderPhase.COMING)
+
+    def count_unlisted_connections(self, contact: str) -> int:
+        """Return how many connections to a contact on this host belong to no admitted reader."""
+        connections = connections_to(contact) or set()
+        return len(connections.difference(*(reader.ports for reader in self._scan())))
 
     def await_reader(self, admit: Callable[[], None], *, waits: Callable[[], bool]) -> float:
         """Block until a reader is connected or `waits` is false, and return the seconds.
@@ -278,34 +306,29 @@ class ReaderRegistry:
         return time.monotonic() - began
 
     def _any(self, phase: ReaderPhase) -> bool:
-        return any(found is phase and reader.lives() for found, reader in self._scan())
+        return any(reader.phase is phase and reader.watch.lives() for reader in self._scan())
 
-    def _scan(self) -> list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
+    def _scan(self) -> list[_ListedReader]:
         folder = self.stream + FOLDER
         try:
             about = os.stat(folder)
+            if self._watch.may_have_changed(((about.st_size, about.st_mtime_ns),)):
+                self._readers = list(_read_status_files(Path(folder)))
         except OSError:
             return []
-        if self._watch.may_have_changed(((about.st_size, about.st_mtime_ns),)):
-            self._readers = list(_read_status_files(Path(folder)))
         return self._readers
 
 
-def _read_status_files(
-    folder: Path,
-) -> Iterator[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
-    """Yield each reader's phase, and the means to check that it is alive."""
+def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
     for file in folder.iterdir():
         if file.name.endswith(NEW):
             continue
         try:
             facts = json.loads(file.read_text())
             phase, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
-            remote = ConnectionWatch({(ours, theirs) for ours, theirs in facts.get("ports", ())})
-            yield (
-                ReaderPhase(phase),
-                ProcessWatch(pid, born) if host == machine_id() else remote,
-            )
+            ports = {(ours, theirs) for ours, theirs in facts.get("ports", ())}
+            watch = ProcessWatch(pid, born) if host == machine_id() else ConnectionWatch(ports)
+            yield _ListedReader(ReaderPhase(phase), watch, ports)
         except (OSError, ValueError, KeyError, TypeError):
             continue  # it is being removed
 

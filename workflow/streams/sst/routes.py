@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.utils.network import address_towards, local_addresses
+from workflow.utils.network import address_towards, established_ports, local_addresses
 
 ADDRESS, PORT = 0x98023901, 0x8DF2C994  # attributes of a contact
 CONNECT_S = 1.0
@@ -35,6 +35,14 @@ def writer_port(file: Path) -> int | None:
     with suppress(OSError, UnicodeError):
         return integer_attributes(file.read_text()).get(PORT)
     return None
+
+
+def connections_to(contact: str) -> set[tuple[int, int]] | None:
+    """Return the (writer's, reader's) ports of the connections to a local writer, if known."""
+    port, established = integer_attributes(contact).get(PORT), established_ports()
+    if port is None or established is None:
+        return None
+    return {ports for ports in established if ports[0] == port}
 
 
 def is_refused(contact: str) -> bool:

@@ -10,13 +10,14 @@ import logging
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from workflow.errors import ConfigError, DataError, StreamError
+from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
 from workflow.streams.adios.ownership import FolderClaim, claim_stream
@@ -31,6 +32,7 @@ from workflow.streams.openpmd.schema import (
     Encoding,
     GlobalArray,
     Layout,
+    VariableTypes,
     list_as_json,
     stored_type,
 )
@@ -46,18 +48,11 @@ OK = bindings.StepStatus.OK
 NOTHING = GlobalArray(dtype=np.dtype(np.uint8), shape=(1,), blocks=(((0,), np.zeros(1, np.uint8)),))
 
 
-class _Variable(NamedTuple):
-    """A variable that the engine has defined."""
-
-    handle: Any
-    dtype: np.dtype[Any]
-    dimensions: int
-
-
 class AdiosWriter(WriterContext):
     """A `StreamWriter` for ADIOS2.
 
     Opening an SST stream blocks the whole process until `RendezvousReaderCount` readers connect.
+    It also tunes the process's sockets and allocator, so only Billow's own processes may do it.
     Only `close` ends the stream cleanly; a failed producer calls `abandon` or just exits. The
     context manager does whichever applies. See `open_writer` for the other arguments.
 
@@ -84,7 +79,8 @@ class AdiosWriter(WriterContext):
         self._hostname = socket.gethostname()
         self._date = time.strftime("%Y-%m-%d %H:%M:%S %z")
         self._missed: list[Missed] = []
-        self._variables: dict[str, _Variable] = {}
+        self._variables: dict[str, Any] = {}  # as the engine has defined them
+        self._types = VariableTypes()
         self._last: Layout | None = None  # the previous iteration, without its arrays
         self._puts = 0
         self._step = 0  # also counts the empty steps that admit readers
@@ -166,7 +162,7 @@ class AdiosWriter(WriterContext):
         variables = self._stored_variables(layout)
         defaults = {} if date is None else {"/date": date}
         changed = self._attributes.prepare(layout, step=self._puts, defaults=defaults)
-        self._check(variables)
+        self._types.check(variables)
 
         self._await_reader()
         if not self._is_file:
@@ -214,7 +210,7 @@ class AdiosWriter(WriterContext):
             for name, a in arrays.items()
             if a.size
         }
-        self._check(variables)
+        self._types.check(variables)
         self._begin_step()
         self._end_step(variables)
 
@@ -227,7 +223,8 @@ class AdiosWriter(WriterContext):
     def _begin_step(self) -> None:
         self._wait(self._engine.BeginStep, bindings.StepMode.Append, -1.0)
         self._step += 1
-        self._sockets.turn()  # readers are let in when a step begins
+        if not self._is_file:
+            self._sockets.turn()  # readers are let in when a step begins
 
     def _wait(self, call: Any, *arguments: Any) -> None:
         began = time.monotonic()
@@ -255,6 +252,10 @@ class AdiosWriter(WriterContext):
         self._begin_step()
         self._end_step({DOOR: NOTHING})
 
+    def skip(self, iterations: int) -> None:
+        """Count iterations that were discarded unwritten, so that readers know of the gap."""
+        self._puts += iterations
+
     def stop_waiting(self) -> None:
         """Stop waiting for readers. Iterations written without one are counted as lost."""
         self._waits_for_reader = False
@@ -265,27 +266,14 @@ class AdiosWriter(WriterContext):
         self._missed = []
         return missed
 
-    def _check(self, variables: Mapping[str, GlobalArray]) -> None:
-        """Raise DataError if a variable's dtype or number of dimensions changed."""
-        for name, array in variables.items():
-            known = self._variables.get(name)
-            if known is None:
-                continue
-            if known.dtype != array.dtype or known.dimensions != len(array.shape):
-                raise DataError(
-                    f"{name} had {known.dimensions} dimensions of {known.dtype} in the first "
-                    f"iteration, but now has shape {array.shape} of {array.dtype}. The dtype and "
-                    "the number of dimensions must not change."
-                )
-
     def _put(self, name: str, array: GlobalArray) -> list[Array]:
         """Put a variable's blocks and return the buffers to keep alive until the step ends."""
         shape = array.shape
         if name not in self._variables:
             example = np.zeros(0, array.dtype)  # the bindings take the dtype from an array
-            handle = self._io.DefineVariable(name, example, shape, (0,) * len(shape), shape)
-            self._variables[name] = _Variable(handle, array.dtype, len(shape))
-        variable = self._variables[name].handle
+            origin = (0,) * len(shape)
+            self._variables[name] = self._io.DefineVariable(name, example, shape, origin, shape)
+        variable = self._variables[name]
         if shape:
             variable.SetShape(shape)
         buffers = []
@@ -304,14 +292,16 @@ class AdiosWriter(WriterContext):
         if self._engine is None:
             return
         self._wait(self._engine.Close)
-        sums = checksums(self._status_file.file.parent) if self._is_file else {}
+        sums: Mapping[str, int] = {}
+        with suppress(OSError):
+            sums = checksums(self._status_file.file.parent) if self._is_file else {}
         self._status_file.write("closed", checksums=sums)
         self._forget()
 
     def break_off(self) -> None:
         """Wait for readers to drain the queue, then end the stream as PRODUCER_LOST."""
-        self._status_file.write("abandoned")  # readers trust this over the engine's EndOfStream
-        self._wait(self._engine.Close)
+        if self._status_file.write("abandoned"):  # readers trust it over the engine's EndOfStream
+            self._wait(self._engine.Close)
         self._forget()
 
     def abandon(self) -> None:

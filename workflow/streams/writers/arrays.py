@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import signal
-import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -18,7 +16,8 @@ from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import build_layout, without_patches
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
+from workflow.streams.writers.proxy import WriterSetup
+from workflow.streams.writers.simulation import SimulationWriter
 from workflow.types import Unit
 
 if TYPE_CHECKING:
@@ -39,10 +38,11 @@ class Writer:
         with billow.Writer("heat.sst") as writer:
             writer.write(step, {"u": u})
 
-    A stream blocks until a run connects, and whenever the run falls behind. Once the run has
-    finished or failed, steps are discarded and the simulation goes on. If the block raises an
-    exception, the run receives the earlier steps and then reports a lost simulation. Only the
-    calling thread is blocked, so the run can be in another thread of the same process.
+    A stream blocks until a run connects, and whenever the run falls behind. Once the run
+    has finished or failed, or this process has got a stop signal, steps that no run takes are
+    discarded and the simulation goes on. If the block raises an exception, the run receives the
+    earlier steps and then reports a lost simulation. A helper process sends the stream, and only
+    the calling thread is blocked, so the run can be in another thread of the same process.
 
     Args:
         path: A live stream (.sst) or a file (.bp5), which is replaced if it exists. A member of an
@@ -87,10 +87,15 @@ class Writer:
         self.parameters: dict[str, Any] = dict(check_parameters(parameters or {}))
         self.parameters |= json.loads(os.environ.get(PARAMETERS, "{}"))
         self._live = place.suffix == ".sst"
-        inherited = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) if self._live else {}
         self._last: Layout | None = None
         self._closed = False
-        self._writer = _open(place, {**inherited, **(engine_parameters or {})}, wait=wait)
+        self._writer: AdiosWriter | SimulationWriter
+        chosen = dict(engine_parameters or {})
+        if self._live:
+            chosen = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) | chosen
+            self._writer = SimulationWriter(place, parameters=chosen, awaits_resume=wait)
+        else:
+            self._writer = WriterSetup(engine="BP5", path=place, parameters=chosen).open()
 
     def write(
         self,
@@ -116,7 +121,7 @@ class Writer:
 
         Raises:
             DataError: The arguments are invalid. Nothing was written, and writing can continue.
-            StreamError: The writer is closed, or writing failed.
+            StreamError: The writer is closed, or its file cannot be written.
         """
         if self._closed:
             raise StreamError("The writer is closed. Call write() inside the 'with' block.")
@@ -131,7 +136,6 @@ class Writer:
         )
         layout = build_layout(series, [frame], "variable_based", last=self._last)
         self._writer.put_layout(without_patches(layout))
-        self._writer.missed()  # empties a list that would grow while no run is connected
         self._last = replace(layout, variables={})
 
     def close(self) -> None:
@@ -156,37 +160,3 @@ class Writer:
                 if self._live and not isinstance(error, KeyboardInterrupt):
                     self._writer.break_off()
                 self._writer.abandon()
-
-
-def _open(place: Path, parameters: Mapping[str, str], *, wait: bool) -> AdiosWriter | ProxyWriter:
-    """Open a file or stream. A stream gets a helper process if its reader may be in this one."""
-    engine = ENGINES[place.suffix]
-    is_member = os.environ.get(OUTPUT) == str(place)  # it ends with the run that started it
-    setup = WriterSetup(
-        engine=engine,
-        path=place,
-        parameters=parameters,
-        waits_for_reader=wait,
-        of_simulation=engine == "SST" and not is_member,
-    )
-    # A writer that needs no reader to open can be followed by a thread that reads.
-    opens_at_once = str(parameters.get("RendezvousReaderCount")) == "0"
-    threads = threading.current_thread() is not threading.main_thread()
-    if engine == "SST" and (threads or threading.active_count() > 1 or opens_at_once):
-        return ProxyWriter(setup)
-    with _interruptible():
-        return setup.open()
-
-
-@contextmanager
-def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C end the process while ADIOS2 waits for a reader and Python handlers cannot run."""
-    usual = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    if not usual or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, signal.default_int_handler)

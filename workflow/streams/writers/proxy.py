@@ -37,18 +37,16 @@ class WriterSetup:
     series: Series | None = None
     encoding: Encoding = "variable_based"
     waits_for_reader: bool = False
-    of_simulation: bool = False  # open a `SimulationWriter`
+    gated: bool = False  # open a `GatedWriter`
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def open(self) -> AdiosWriter:
         """Open the writer in this process, which loads ADIOS2."""
         from workflow.streams.writers.adios import AdiosWriter
-        from workflow.streams.writers.simulation import SimulationWriter
+        from workflow.streams.writers.gated import GatedWriter
 
-        if self.of_simulation:
-            return SimulationWriter(
-                self.path, parameters=self.parameters, waits_for_reader=self.waits_for_reader
-            )
+        if self.gated:
+            return GatedWriter(self.path, parameters=self.parameters)
         writer = AdiosWriter(
             self.engine,
             self.path,
@@ -80,7 +78,8 @@ class WriterService(Service):
         self._writer.put(frames)
         return self._report()
 
-    def put_layout(self, layout: Layout) -> WriterReport:
+    def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
+        self._writer.skip(discarded)
         self._writer.put_layout(layout)
         return self._report()
 
@@ -116,6 +115,9 @@ class ProxyWriter:
             next call first waits for it, and raises its error.
         while_waiting: Called every `CHECK_S` while the helper is busy. It may raise an exception
             to end the wait.
+
+    Attributes:
+        is_open: Whether the helper has reported that the file or stream is open.
     """
 
     def __init__(
@@ -131,6 +133,7 @@ class ProxyWriter:
         self._lock = threading.RLock()  # held during a call
         self._unanswered = False  # whether the helper owes a reply
         self._closed = False
+        self.is_open = False
         self._stats: Mapping[str, float] = {}
         self._missed: list[Missed] = []
         try:
@@ -148,9 +151,21 @@ class ProxyWriter:
         """The id of the helper process."""
         return self._helper.pid
 
-    def put_layout(self, layout: Layout) -> None:
-        """Publish one iteration; see `AdiosWriter.put_layout`."""
-        self._call(WriterService.put_layout, layout)
+    def fileno(self) -> int:
+        """Return a descriptor that becomes readable when the helper has answered."""
+        return self._helper.fileno()
+
+    def is_idle(self) -> bool:
+        """Return whether the helper has answered every call. Raises the error of the last one."""
+        with self._lock:
+            if self._unanswered and not self._helper.wait(0.0):
+                return False
+            self._finish_call()
+            return True
+
+    def put_layout(self, layout: Layout, *, discarded: int = 0) -> None:
+        """Publish one iteration after some that were discarded; see `AdiosWriter.put_layout`."""
+        self._call(WriterService.put_layout, layout, discarded)
 
     def put_arrays(self, arrays: Mapping[str, Array]) -> None:
         """Publish one step without openPMD metadata; see `AdiosWriter.put_arrays`."""
@@ -197,6 +212,10 @@ class ProxyWriter:
         """Wait for readers to drain the queue, then end the stream as PRODUCER_LOST."""
         self._end(WriterService.break_off)
 
+    def start_ending(self, *, is_complete: bool) -> None:
+        """Begin `close` or `break_off` in a pipelined writer. Call `abandon` once it is idle."""
+        self._call(WriterService.close if is_complete else WriterService.break_off)
+
     def kill(self) -> None:
         """Break the stream, but keep the shared memory, which another thread may be filling."""
         self._helper.kill()
@@ -221,7 +240,11 @@ class ProxyWriter:
     def _call(self, method: Callable[..., WriterReport], *arguments: object) -> None:
         with self._lock:
             self._finish_call()
-            self._start_call(self._helper.prepare(method, *arguments))
+            try:
+                call = self._helper.prepare(method, *arguments)
+            except OSError as e:
+                raise StreamBroken(f"{self._path}: no shared memory for its output: {e}") from e
+            self._start_call(call)
 
     def _start_call(self, call: SharedMemoryBuffer) -> None:
         with self._killing_if_interrupted():
@@ -245,6 +268,7 @@ class ProxyWriter:
                 report: WriterReport = self._helper.result()
             except HelperLost as e:
                 raise self._exit_error() from e
+        self.is_open = True
         self._stats = report.stats
         self._missed += report.missed
 
@@ -260,5 +284,5 @@ class ProxyWriter:
     def _exit_error(self) -> StreamBroken:
         return StreamBroken(
             f"{self._path}: the writer process (pid {self.pid}) has exited: "
-            f"{self._helper.exit_reason()}. Its readers see a lost producer; restart the producer."
+            f"{self._helper.exit_reason()}. Its readers see a lost producer."
         )

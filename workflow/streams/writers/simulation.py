@@ -1,131 +1,290 @@
-"""The stream of a `billow.Writer`, whose simulation must outlive any run that reads it."""
+"""The stream of a `billow.Writer`, whose simulation must outlive any run that reads it.
+
+ADIOS2 runs in a helper process. It may block or crash there, and that process may be tuned. The
+simulation waits only in `SimulationWriter._await_helper`, where a stop signal ends the wait.
+"""
 
 from __future__ import annotations
 
+import errno
 import logging
+import math
+import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from workflow.streams.sst.gate import Gate
-from workflow.streams.sst.presence import ADMIT_S, POLL_S
-from workflow.streams.sst.run_status import RunStatusFile
-from workflow.streams.writers.adios import AdiosWriter
+from workflow.errors import StreamBroken, StreamError
+from workflow.process.stop_listener import StopListener
+from workflow.streams.openpmd.schema import Layout, VariableTypes
+from workflow.streams.sst.contact import writer_note_path
+from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.routes import connections_to
+from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
+from workflow.streams.sst.step_range import StepRange
+from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
+from workflow.utils.processes import started_at_s
 from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 
-RENDEZVOUS = "RendezvousReaderCount"
-NEW_RUN_S = 10.0  # for a run that starts with the simulation to replace the last run's notice
-JOIN_S = 5.0  # for readers to connect once the gate is open
+POLL_S = 0.1
+NEW_RUN_S = 10.0  # for another run to announce itself, if the expected one ends before it connects
+STOP_S = 5.0  # for connected readers to take an output, after a stop signal
+HUNG_S = 10.0  # for a call without readers; one that leaves at the wrong time can deadlock ADIOS2
+REOPEN_S = 10.0  # between attempts to open a stream that has broken
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-class SimulationWriter(AdiosWriter):
+class SimulationWriter:
     """An SST writer that waits only for a run that will come, and says when it does.
 
-    It admits readers just before an output; see `workflow.streams.sst.gate`.
+    Once it is made, it raises no StreamError: it discards the outputs that it cannot send.
 
     Args:
         path: The stream.
         parameters: ADIOS2's parameters.
-        waits_for_reader: Wait for a run that has disconnected and will return.
+        awaits_resume: Wait for a run that a signal has stopped or killed.
+
+    Raises:
+        StreamError: The path cannot be written, or another writer uses it.
     """
 
-    def __init__(
-        self, path: Path | str, *, parameters: Mapping[str, str], waits_for_reader: bool
-    ) -> None:
-        self._name = Path(path).name
-        self._run = RunStatusFile(path)
-        self._is_alone = False  # it has said that it goes on without a run
-        self._has_slow_reader = False  # which did not connect within JOIN_S
-        expects_run = str(parameters.get(RENDEZVOUS)) != "0"
-        # An empty step that admits readers must not become the one that late readers get.
-        self._keeps_first_step = "FirstTimestepPrecious" in parameters
-        notice = self._run.read()
-        has_run_left = expects_run and notice is not None and not notice.returns
-        if has_run_left:
-            parameters = {**parameters, RENDEZVOUS: "0"}
-        elif expects_run:
-            self._log("waiting for a run to connect.")
-        super().__init__(
-            "SST",
-            path,
-            None,
-            parameters=parameters,
-            encoding="variable_based",
-            waits_for_reader=waits_for_reader,
-        )
-        self._gate = Gate(path)
-        if has_run_left:
-            self._readers.known = True
-            self._await_new_run()
-        self._admit_waiting_readers()
+    def __init__(self, path: Path, *, parameters: Mapping[str, str], awaits_resume: bool) -> None:
+        self._path = path
+        self._setup = WriterSetup(engine="SST", path=path, parameters=parameters, gated=True)
+        self._needs_reader = str(parameters.get("RendezvousReaderCount")) != "0"
+        self._awaits_resume = awaits_resume and self._needs_reader
+        self._note = RunStatusFile(path)
+        self._steps = StepRange(path)
+        self._types = VariableTypes()
+        self._old_note_at_s = self._find_old_note()
+        self._has_begun = False
+        self._has_had_reader = False
+        self._discarded = 0  # outputs since the last one that the helper got
+        self._logged = ""
+        self._helper: ProxyWriter | None = None
+        self._contact = ""  # the text of the helper's contact file
+        self._reopen_at = self._called_at = self._read_at = self._expected_until = -math.inf
+        self._stops = StopListener()
+        try:
+            self._open()
+            self._await_first_reader()
+        except BaseException:
+            self.abandon()
+            raise
+
+    def put_layout(self, layout: Layout) -> None:
+        """Hand one output to the helper as soon as that is free, or discard it."""
+        self._types.check(layout.variables)
+        self._begin(layout.iteration)
+        self._steps.extend(layout.iteration)
+        while self._helper is not None or time.monotonic() > self._reopen_at:
+            with self._surviving_failure():
+                if self._send(layout):
+                    return
+                break
+        self._discarded += 1
+
+    def _send(self, layout: Layout) -> bool:
+        if self._helper is None:
+            self._reopen_at = time.monotonic() + REOPEN_S
+            self._open()
+        if self._helper is None or not self._await_helper(self._helper, for_run=True):
+            return False
+        self._helper.put_layout(layout, discarded=self._discarded)
+        self._called_at = time.monotonic()
+        self._discarded = 0
+        self._helper.missed()  # empties a list that would grow while no run is connected
+        return True
 
     def close(self) -> None:
-        if self._engine is not None:
-            self._admit_waiting_readers()  # so that they see the end
-        super().close()
+        """End the stream once the readers have all outputs. An empty one awaits its first run."""
+        if self._helper is not None:
+            self._begin(None)
+        self._end(is_complete=True)
 
-    def _forget(self) -> None:
-        super()._forget()
-        if hasattr(self, "_gate"):  # unless the stream could not be opened
-            self._gate.open()
+    def break_off(self) -> None:
+        """Like `close`, but the readers then see a lost simulation."""
+        self._end(is_complete=False)
 
-    def _await_reader(self) -> None:
-        self._admit_waiting_readers()
-        is_alone = not self._readers.inside()
-        if is_alone and self._waits_for_reader:
-            self._await_return()
-            is_alone = not self._readers.inside()
-        if is_alone and not self._is_alone:
-            notice = self._run.read()
-            why = "no reader is connected" if notice is None else notice.why
-            self._log(f"going on and discarding outputs, as {why}.")
-        self._is_alone = is_alone
+    def abandon(self) -> None:
+        """End the stream at once."""
+        self._drop_helper()
+        self._stops.close()
 
-    def _await_new_run(self) -> None:
-        self._log(f"its last run is over. Waiting {NEW_RUN_S:g} s for a new one.")
-        until = time.monotonic() + NEW_RUN_S
-        self._readers.await_reader(
-            self.admit_readers, waits=lambda: time.monotonic() < until and not self._run_returns()
-        )
-        if not self._readers.inside():
-            self._await_return()
+    def _end(self, *, is_complete: bool) -> None:
+        helper = self._helper
+        try:
+            if self._has_begun:
+                self._steps.save()
+            with self._surviving_failure():
+                if helper is None or not (is_complete or helper.is_idle() or helper.is_open):
+                    return
+                if self._await_helper(helper, for_run=False):
+                    helper.start_ending(is_complete=is_complete)
+                    self._called_at = time.monotonic()
+                    self._await_reply(helper)
+        finally:
+            self.abandon()
 
-    def _await_return(self) -> None:
-        """Wait for as long as a run has announced that it returns."""
-        notice = self._run.read()
-        if notice is None or not notice.returns:
+    # ------------------------------------------------------------ the helper
+
+    def _open(self) -> None:
+        """Start the helper, and return when readers can find the stream."""
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryFile(dir=self._path.parent, buffering=0) as trial:
+                trial.write(b"?")  # ADIOS2 would leave an empty contact file, and wait
+        except OSError as e:
+            if e.errno not in NO_SPACE:
+                raise StreamError(f"{self._path}: cannot be opened for writing: {e}") from e
+            self._log_discarding(f"its folder is full ({e.strerror})")
             return
-        self._log(f"waiting, as {notice.why}. To go on without it, delete {self._run.file}")
-        self._is_alone = False
-        self._gate.open()
-        waited_s = self._readers.await_reader(self.admit_readers, waits=self._run_returns)
-        self._stats["no_reader_s"] += waited_s
-        self._admit_waiting_readers()
-        if self._readers.inside():
-            self._log(f"a run has connected after {waited_s:.0f} s.")
+        earlier_contact = _modified_at_s(self._path)
+        status = writer_note_path(self._path)
+        self._helper = helper = ProxyWriter(self._setup, pipelined=True)
+        while not helper.is_idle():
+            is_new = _modified_at_s(self._path) != earlier_contact
+            if self._needs_reader and is_new and status.pid() in (helper.pid, None):
+                break
+            self._stops.sleep(0.01, until_readable=helper.fileno())
+        self._contact = contact_text(self._path)
 
-    def _run_returns(self) -> bool:
-        notice = self._run.read()
-        return notice is not None and notice.returns
-
-    def _admit_waiting_readers(self) -> None:
-        """Admit the readers that wait at the gate, and leave it closed."""
-        if self._keeps_first_step and not self._step:
-            self._gate.try_to_close()
+    def _drop_helper(self) -> None:
+        helper, self._helper = self._helper, None
+        if helper is None:
             return
-        began = admitted_at = time.monotonic()
-        while self._gate.has_waiting_readers() or not self._gate.try_to_close():
-            self._gate.open()
-            if self._has_slow_reader or time.monotonic() - began > JOIN_S:
-                self._has_slow_reader = True  # an ordinary step will admit it
-                return
-            time.sleep(POLL_S)
-            if time.monotonic() - admitted_at > ADMIT_S:
-                self.admit_readers()
-                admitted_at = time.monotonic()
-        self._has_slow_reader = False
+        helper.abandon()
+        if self._contact and not helper.is_open:  # no reader needs to learn of its loss
+            with suppress(OSError):
+                self._path.unlink()
+        self._contact = ""
+
+    @contextmanager
+    def _surviving_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except StreamError as e:
+            self._drop_helper()
+            self._log(f"it has broken, and discards any outputs until it is open again. {e}")
+
+    # ------------------------------------------------------------ waiting
+
+    def _await_first_reader(self) -> None:
+        """Whether an old note applies depends on the first step, so that wait is left to it."""
+        if self._helper is None or self._old_note_at_s is not None or not self._needs_reader:
+            return
+        if self._note.read() is None:
+            self._note.write(FIRST_RUN)
+        self._expected_until = time.monotonic() + NEW_RUN_S
+        with self._surviving_failure():
+            self._await_helper(self._helper, for_run=False)
+
+    def _find_old_note(self) -> float | None:
+        """Return the time of a note that a run left before this simulation's process began."""
+        notice = self._note.read()
+        if notice is None or notice.has_running_run():
+            return None
+        written_at_s, began_at_s = _modified_at_s(self._note.file), started_at_s()
+        has_written_before = _modified_at_s(self._steps.file) > began_at_s
+        return written_at_s if has_written_before or written_at_s <= began_at_s else None
+
+    def _begin(self, step: int | None) -> None:
+        """At the first output, replace an old note unless the same simulation has restarted."""
+        if self._has_begun:
+            return
+        self._has_begun = step is not None
+        is_restart = step is not None and self._steps.begin(step)
+        if self._old_note_at_s != _modified_at_s(self._note.file):
+            return
+        self._expected_until = time.monotonic() + NEW_RUN_S
+        notice = self._note.read()
+        is_declined = notice is not None and notice.returns and not self._awaits_resume
+        if self._needs_reader and not (is_restart or is_declined):
+            self._note.write(FIRST_RUN)
+
+    def _await_helper(self, helper: ProxyWriter, *, for_run: bool) -> bool:
+        """Wait until the helper can take a call, and return False if that is no longer worth it.
+
+        With `for_run`, also wait while no reader is connected and a run will return.
+        """
+        while self._await_reply(helper):
+            self._has_had_reader = True
+            helper.admit_readers()
+            self._called_at = time.monotonic()
+            if not self._await_reply(helper):
+                break
+            if helper.stats()["has_reader"]:
+                self._log("")
+                return True
+            if not (for_run and self._expects_run()):
+                return True
+            self._stops.sleep(POLL_S)
+        return False
+
+    def _await_reply(self, helper: ProxyWriter) -> bool:
+        while not helper.is_idle():
+            if not self._is_worth_waiting(helper):
+                return False
+            self._stops.sleep(POLL_S, until_readable=helper.fileno())
+        return True
+
+    def _is_worth_waiting(self, helper: ProxyWriter) -> bool:
+        if not helper.is_open:
+            return self._expects_run()
+        if self._stops.has_heard() and time.monotonic() > self._called_at + STOP_S:
+            self._log_discarding("its readers are too slow after a stop signal")
+            return False
+        if time.monotonic() > max(self._called_at, self._read_at) + HUNG_S:
+            # The kernel's listing can skip an entry, so confirm an absence.
+            if all(connections_to(self._contact) == set() for _ in range(2)):
+                raise StreamBroken("ADIOS2 hangs although no reader is connected.")
+            self._read_at = time.monotonic()
+        return True
+
+    def _expects_run(self) -> bool:
+        """Return whether to wait for a run that is not connected, and say why."""
+        notice = self._note.read()
+        is_first = not self._has_had_reader
+        if self._stops.has_heard():
+            why_not = "the simulation has got a stop signal"
+        elif notice is None:
+            why_not = f"no reader is connected, and there is no {self._note.file.name}"
+        elif not notice.returns or not self._is_awaited(notice, is_first=is_first):
+            why_not = "no reader is connected" if notice == FIRST_RUN else notice.why
+        elif not self._note.can_change():
+            why_not = "no reader is connected, and its folder is read-only"
+        else:
+            what = " for a run to connect" if notice == FIRST_RUN else f", as {notice.why}"
+            self._log(f"waiting{what}. To go on without it, delete {self._note.file}")
+            self._expected_until = time.monotonic() + NEW_RUN_S
+            return True
+        if is_first and time.monotonic() < self._expected_until and not self._stops.has_heard():
+            self._log(f"its last run is over. Waiting {NEW_RUN_S:g} s for a new one.")
+            return True
+        self._log_discarding(why_not)
+        return False
+
+    def _is_awaited(self, notice: RunNotice, *, is_first: bool) -> bool:
+        if notice == FIRST_RUN:
+            return is_first
+        return self._awaits_resume or (is_first and notice.has_running_run())
+
+    def _log_discarding(self, why: str) -> None:
+        self._log(f"going on and discarding outputs, as {why}.")
 
     def _log(self, text: str) -> None:
-        log.warning("Billow stream %s: %s", self._name, text, extra=UNLISTED)
+        """Log each new state once. The empty text stands for a connected reader."""
+        if text != self._logged:
+            shown = text or "a run has connected."
+            log.warning("Billow stream %s: %s", self._path.name, shown, extra=UNLISTED)
+        self._logged = text
+
+
+def _modified_at_s(file: Path) -> float:
+    try:
+        return file.stat().st_mtime
+    except OSError:
+        return -math.inf
