@@ -1,3 +1,3 @@
-"""The `billow` command: argument parsing in `app`, console output in `console`, and one module
-for each larger subcommand.
+"""The `billow` command: argument parsing in `app`, console output in `console`, and a module
+for each command or family of commands.
 """

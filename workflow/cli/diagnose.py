@@ -7,10 +7,11 @@ import json
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from workflow.cli.command_groups import AddCommand
 from workflow.config.loader import read_config
 from workflow.diagnosis.kinds import KINDS
 from workflow.diagnosis.report import ACT, Diagnosis
@@ -21,14 +22,12 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.liveness import run_status
 from workflow.utils.files import check_new_path
 
-DIAGNOSE = "name the actor, host or link that is at fault in a live or finished run"
 DIAGNOSE_EXAMPLES = """examples:
   billow diagnose runs/my-run --json incidents.json
   billow diagnose runs/my-run --act                   # move actors off faulty hosts from now on
   billow diagnose drill-1 drill-2 --train mine.npz    # train a classifier on your own drills
 """
 INJECTED_WITHIN_S = 5.0  # between an injected fault and the start of its incident
-DRILL = "inject seeded faults into a run, and score what was detected and lost"
 DRILL_EXAMPLES = """Network faults need root, and affect only namespaces that the drill creates.
 
 examples:
@@ -38,9 +37,9 @@ examples:
 """
 
 
-def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
+def add_commands(add: AddCommand) -> None:
     """Register both subcommands."""
-    diagnose = add("diagnose", _diagnose, DIAGNOSE, DIAGNOSE_EXAMPLES)
+    diagnose = add("diagnose", _diagnose, DIAGNOSE_EXAMPLES)
     option = diagnose.add_argument
     option("folders", type=Path, nargs="+", metavar="RUNFOLDER", help="several only with --train")
     option("--act", action="store_true", help="have a live run act on its verdicts")
@@ -48,7 +47,7 @@ def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
     option("--model", type=Path, metavar="FILE", help="recompute with this classifier")
     option("--train", type=Path, metavar="FILE", help="write a classifier trained on these drills")
     option("--backend", choices=["forest", "rocknet"], help="with --train (default: forest)")
-    drill = add("drill", _drill, DRILL, DRILL_EXAMPLES)
+    drill = add("drill", _drill, DRILL_EXAMPLES)
     option = drill.add_argument
     option("config", type=Path)
     option("overrides", nargs="*", metavar="key=value", help="override a config key")

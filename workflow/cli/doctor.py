@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
+from workflow.cli.command_groups import AddCommand
 from workflow.cli.communication import INDENT, communication
 from workflow.cli.jobs import follow
 from workflow.config.loader import Config, read_config
@@ -24,13 +25,16 @@ from workflow.jobs import self_test
 from workflow.jobs.plugin_files import code_to_upload, plugin_modules
 from workflow.utils.install import install_command
 
-WHAT = "check that this machine, or every node of a cluster, can run Billow"
 EXAMPLES = """examples:
   billow doctor                                                 # this machine
   billow doctor my.yaml --address HEAD:6379 --out /shared/runs  # on a node of a Ray cluster
   billow doctor my.yaml --address http://HEAD:8265              # through Ray Jobs
   billow submit my.yaml --slurm --nodes 2 --doctor --wait       # in a short Slurm job
 """
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("doctor", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.streams.sst.tuning import keep_freed_memory
 
-WHAT = "evaluate a trained model on unseen data"
 EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, plain arrays, the folder of
 a run that recorded its stream, or a config whose source is then read or run. It passes through the
 run's transforms. Several are scored together. A series that only adds records, such as radiation,
@@ -20,6 +20,10 @@ examples:
   billow evaluate runs/a/checkpoints/step-000400 --on unseen.bp5 --trained-on seen.bp5 --draws 100
   billow evaluate model.onnx --on unseen.h5
 """
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("evaluate", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

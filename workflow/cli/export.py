@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from workflow.cli.command_groups import AddCommand
 from workflow.errors import sanitise_text
 from workflow.utils.commands import spelled
 
-WHAT = "export the trained model as one file"
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
 that describes them. billow.load_model(FILE) loads it without the run folder. An ONNX file also runs
 without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and
@@ -24,6 +24,10 @@ examples:
   billow export runs/a --quantize int8 --out a-int8.onnx
   billow export runs/a --tensor-train 32 --skip-blocks 2 --out a-small.onnx
 """
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("export", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.errors import sanitise_text
 
-WHAT = "stream a trained model's predictions and anomaly scores"
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
 stream or a recording; if radiation is a separate series, list it second. When a live stream is too
 fast, residual blocks are skipped first, and then outputs are dropped.
@@ -35,6 +35,10 @@ def _parameter(text: str) -> tuple[str, float]:
         if name and math.isfinite(float(value)):
             return name, float(value)
     raise argparse.ArgumentTypeError(f"'{text}' is not NAME=NUMBER")
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("infer", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs.job import CONFIG, Job, JobStatus, read_manifest
 from workflow.jobs.query_pace import QueryPace
@@ -32,21 +33,21 @@ RETRIES = 10  # consecutive failed queries to tolerate while waiting
 CANCEL_S = 180.0  # time for the last checkpoint
 
 
-def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
-    """Add the commands with `add(name, function, text, examples)`."""
-    for name, function, text, option, meaning in (
-        ("status", _status, "show the state of a run and its job", "--json", "print JSON"),
-        ("logs", _logs, "print a job's output", "--follow", "continue until the job ends"),
-        ("cancel", _cancel, "stop a job with a checkpoint", "--now", "call scancel at once"),
+def add_commands(add: AddCommand) -> None:
+    """Add the commands to the parser."""
+    for name, function, option, meaning in (
+        ("status", _status, "--json", "print JSON"),
+        ("logs", _logs, "--follow", "continue until the job ends"),
+        ("cancel", _cancel, "--now", "call scancel at once"),
     ):
-        command = add(name, function, text, f"example: billow {name} runs/first")
+        command = add(name, function, f"example: billow {name} runs/first")
         command.add_argument("folder", type=lambda text: Path(text).resolve(), metavar="RUNFOLDER")
         command.add_argument(option, action="store_true", help=meaning)
         command.add_argument(
             "--address", metavar="URL", help="Ray job server, if the folder is only on its cluster"
         )
     example = "example: billow scale runs/first --learners 4"
-    scale = add("scale", _scale, "add or remove learners of a live run", example)
+    scale = add("scale", _scale, example)
     scale.add_argument("folder", type=Path, metavar="RUNFOLDER")
     scale.add_argument("--learners", type=int, required=True, metavar="N", help="the new number")
 

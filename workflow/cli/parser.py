@@ -9,10 +9,6 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from workflow.config.key_hints import key_hint
-from workflow.config.loader import Config
-from workflow.plugins import suggest_name
-
 INVALID_COMMAND = re.compile(r"argument COMMAND: invalid choice: '(.*)' \(choose from (.*)\)")
 OTHER_NAMES = {
     "resume": "run --resume RUNFOLDER",
@@ -33,6 +29,8 @@ class Parser(argparse.ArgumentParser):
             self.print_help(sys.stderr)
             self.exit(2)
         if invalid := INVALID_COMMAND.fullmatch(message):
+            from workflow.plugins import suggest_name
+
             name = invalid[1]
             hint = suggest_name(name, re.findall(r"[\w-]+", invalid[2]))
             if name in OTHER_NAMES:
@@ -43,8 +41,21 @@ class Parser(argparse.ArgumentParser):
         super().error(message)
 
 
+class ShowVersion(argparse.Action):
+    """Unlike argparse's own action, this reads the package's metadata only if it is asked to."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
+        from workflow.utils.install import version
+
+        print(f"billow {version()}")
+        parser.exit()
+
+
 def override_hint(unknown: Sequence[str]) -> str:
     """Explain how to set a config key that was given as a flag among the unknown arguments."""
+    from workflow.config.key_hints import key_hint
+    from workflow.config.loader import Config
+
     at = next(i for i, word in enumerate(unknown) if word.startswith("-"))
     key, _, value = unknown[at].lstrip("-").partition("=")
     key = key.replace("-", "_")

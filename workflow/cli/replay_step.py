@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
 from workflow.driver.checkpoints import resume
@@ -26,7 +27,6 @@ from workflow.state.step_log import StepLog, read_step_log
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
 
-WHAT = "recompute a logged training step and compare the weights bit for bit"
 EXAMPLES = """A run on an external live stream can be replayed only if it recorded the stream
 (source.record: true).
 
@@ -34,6 +34,10 @@ examples:
   billow replay-step runs/khi-laptop-20260101-120000 120
 """
 SAME, OTHER = 0, 3  # exit codes
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("replay-step", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.errors import ConfigError
 
-REPORT = "write a single-file HTML report of a run, even a killed one"
 REPORT_EXAMPLES = """The file is self-contained, has no scripts and includes the run's config.
 
 examples:
@@ -16,7 +15,6 @@ examples:
   billow report runs/khi-laptop-20260101-120000 --out khi.html --csv khi-columns
   billow report runs/khi-laptop-20260101-120000 --png khi-charts
 """
-METRICS = "print a run's metrics in the Prometheus text format"
 METRICS_EXAMPLES = """The output describes each metric in a HELP line.
 
 examples:
@@ -25,14 +23,14 @@ examples:
 """
 
 
-def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
+def add_commands(add: AddCommand) -> None:
     """Register the `report` and `metrics` subcommands."""
-    report = add("report", _report, REPORT, REPORT_EXAMPLES)
+    report = add("report", _report, REPORT_EXAMPLES)
     report.add_argument("folder", type=Path, metavar="RUNFOLDER")
     report.add_argument("--out", type=Path, metavar="FILE", help="(default: RUNFOLDER/report.html)")
     report.add_argument("--csv", type=Path, metavar="FOLDER", help="also write all tables as CSV")
     report.add_argument("--png", type=Path, metavar="FOLDER", help="also write all charts as PNG")
-    metrics = add("metrics", _metrics, METRICS, METRICS_EXAMPLES)
+    metrics = add("metrics", _metrics, METRICS_EXAMPLES)
     metrics.add_argument("folder", type=Path, metavar="RUNFOLDER")
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.cli import jobs
+from workflow.cli.command_groups import AddCommand, add_config
 from workflow.config.loader import Config, read_config
 from workflow.driver.source.simulation_outlook import WORDING, Outlook
 from workflow.errors import ConfigError, sanitise_text
@@ -32,13 +33,18 @@ from workflow.utils.files import dated_path
 if TYPE_CHECKING:
     from workflow.driver.planning.plan import Plan
 
-WHAT = "run a workflow under Slurm or on a Ray cluster"
 EXAMPLES = """examples:
   billow submit my.yaml --slurm --nodes 2 --time 30
   billow submit my.yaml --slurm --profile site.yaml --nodes 4 --gpus 4 learners.count=16
   billow submit my.yaml --slurm --nodes 2 --simulation-nodes 1 --simulation 'warpx.2d inputs'
   billow submit my.yaml --address http://127.0.0.1:8265 --out /shared/runs/first
 """
+
+
+def add_commands(add: AddCommand) -> None:
+    command = add("submit", run, EXAMPLES)
+    add_config(command)
+    add_options(command)
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

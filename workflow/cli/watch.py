@@ -7,10 +7,10 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from workflow.cli.command_groups import AddCommand
 from workflow.cli.jobs import watch_job
 from workflow.errors import ConfigError
 
-WHAT = "show a run, live or finished, or compare several"
 EXAMPLES = """examples:
   billow watch runs/khi-laptop-20260101-120000               # in the terminal
   billow watch runs/khi-laptop-20260101-120000 --page        # in a browser on this machine
@@ -19,6 +19,10 @@ EXAMPLES = """examples:
   billow watch runs/khi-laptop-20260101-120000 --page --host 0.0.0.0 --port 8800
                                                              # remote access, with a token
 """
+
+
+def add_commands(add: AddCommand) -> None:
+    add_options(add("watch", run, EXAMPLES))
 
 
 def add_options(command: argparse.ArgumentParser) -> None:

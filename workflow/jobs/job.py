@@ -16,11 +16,13 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from workflow.config.loader import Config, dump_config
 from workflow.driver.source.job_context import SIMULATION_EXIT_CODE
 from workflow.errors import ConfigError
+
+if TYPE_CHECKING:
+    from workflow.config.loader import Config
 
 VERSION = 1
 MANIFEST, CONFIG = "job/manifest.json", "job/config.yaml"
@@ -56,6 +58,8 @@ class Job(Protocol):
 
 def write_job(folder: Path, config: Config) -> None:
     """Store the config, so that later edits do not affect a queued or requeued job."""
+    from workflow.config.loader import dump_config  # `billow status` does without pydantic
+
     try:
         (folder / "journal").mkdir(parents=True, exist_ok=True)
         (folder / CONFIG).parent.mkdir(exist_ok=True)

@@ -8,15 +8,17 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.errors import ConfigError
 from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, WITH_HOST, JobStatus, write_manifest
-from workflow.jobs.settings import LISTS, SlurmSettings, flag
 from workflow.jobs.slurm_commands import command
 from workflow.jobs.slurm_options import merge
 from workflow.process import host
 from workflow.utils import gpus
+
+if TYPE_CHECKING:
+    from workflow.jobs.settings import SlurmSettings
 
 # The settings that `job_main` needs inside the allocation.
 RUNTIME = (
@@ -65,6 +67,8 @@ TEMPORARY = ("TMPDIR", "TMP", "TEMP", "RAY_TMPDIR", "XDG_RUNTIME_DIR")
 
 def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bool = False) -> str:
     """Return the script of a job that trains in `folder` or, with `doctor`, checks its nodes."""
+    from workflow.jobs.settings import LISTS, flag  # `billow status` does without pydantic
+
     if not str(folder).isprintable() or "\\" in str(folder):
         raise ConfigError("--out: Slurm cannot log to a path with a backslash or a line break.")
     values = {

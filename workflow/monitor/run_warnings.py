@@ -17,8 +17,8 @@ from pathlib import Path
 from workflow.monitor.run_stats import WARNING, WarningList
 from workflow.state.journal import FOLDER, Journal
 from workflow.state.journal_reader import EventBatches
-from workflow.streams.openpmd.step import ONCE
 from workflow.utils.warning_spool import (
+    ONCE,
     SPOOL,
     UNLISTED,
     WarningHandler,

@@ -6,11 +6,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
-
-from rich.console import Group, RenderableType
-from rich.table import Table
-from rich.text import Text
+from typing import TYPE_CHECKING, Any
 
 from workflow.monitor.curve import Sparkline
 from workflow.monitor.run_stats import RunStats, numbers, one_line, sanitise
@@ -18,6 +14,9 @@ from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event, as_int, number
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 from workflow.state.simulation_wait import describe_wait
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
 
 COLOURS = {
     "running": "green",
@@ -84,6 +83,10 @@ class LiveView:
 
     def render(self, *, brief: bool = False) -> RenderableType:
         """Render the view for a terminal; if `brief`, without details and warnings."""
+        from rich.console import Group  # `billow status` does without Rich
+        from rich.table import Table
+        from rich.text import Text
+
         table = Table.grid(padding=(0, 2))
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")

@@ -21,6 +21,7 @@ from typing import Any
 SPOOL = "BILLOW_WARNINGS"  # environment variable: the spool folder, for child processes
 PROCESS = "BILLOW_PROCESS"  # and the name under which they warn
 UNLISTED = {"unlisted": True}  # `extra` of a log message that is not one of the run's warnings
+ONCE = " (reported once)"
 MAX_CHARACTERS = 2000
 MAX_KINDS = 500  # further ones count as a single kind
 BURST = 20  # warnings of one kind that pass at once

@@ -43,6 +43,9 @@ NAMES: dict[str, str] = {
     "workflow.cli.console:print_summary": "workflow.cli.final_block:print_summary",
     "workflow.cli.console:print_estimate": "workflow.cli.estimate:print_estimate",
     "workflow.cli.console:Screen": "RunDisplay",
+    "workflow.cli.report:add_report_commands": (
+        "workflow.compat.adapters.monitor:add_report_commands"
+    ),
     "workflow.cli.replay:Pace": "ReplayPacer",
     "workflow.cli.replay_step:recorded": "recording_overrides",
     "workflow.cli.simulate:Places": "OutputPaths",

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from workflow.errors import sanitise_text
-from workflow.streams.openpmd.step import RepeatedWarnings
+from workflow.utils.warning_spool import ONCE
 
 
 class SanitisingFormatter(logging.Formatter):
@@ -27,6 +27,22 @@ class _StandardError:
 
     def flush(self) -> None:
         sys.stderr.flush()
+
+
+class RepeatedWarnings(logging.Filter):
+    """Hide a stream warning that another reader of the same data has already given."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._shown: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        text = record.getMessage().partition(": ")[2]  # without the reader's name for the stream
+        if text in self._shown:
+            return False
+        if text.endswith(ONCE):
+            self._shown.add(text)
+        return True
 
 
 def configure_logging(*, verbose: bool) -> None:

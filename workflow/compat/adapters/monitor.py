@@ -1,10 +1,14 @@
-"""The released curves, and the functions that cached the page's state."""
+"""The released curves, the functions that cached the page's state, and the report's commands."""
 
 from __future__ import annotations
 
+import argparse
 import math
+from collections.abc import Callable
 from pathlib import Path
 
+from workflow.cli import report
+from workflow.cli.command_groups import COMMANDS
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.snapshot_folder import Snapshot, SnapshotFolder
 from workflow.page.charts import LOSS_POINTS
@@ -72,3 +76,10 @@ class Curve:
     @property
     def points(self) -> tuple[float, ...]:
         return tuple(self._means)
+
+
+def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
+    """Register `report` and `metrics` with `add(name, function, summary, examples)`."""
+    report.add_commands(
+        lambda name, function, examples: add(name, function, COMMANDS[name].summary, examples)
+    )

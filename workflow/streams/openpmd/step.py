@@ -19,10 +19,9 @@ import numpy as np
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.schema import GROUPS, JSON_SUFFIX
 from workflow.types import Array
-from workflow.utils.warning_spool import sends_warnings
+from workflow.utils.warning_spool import ONCE, sends_warnings
 
 log = logging.getLogger(__name__)
-ONCE = " (reported once)"
 DOOR = "/door"  # this variable marks an empty step that only admits readers
 UNFORWARDED: deque[str] = deque(maxlen=1000)  # see take_warnings
 
@@ -68,22 +67,6 @@ class StreamStep(Protocol):
             StreamBroken: The producer died during the transfer.
         """
         ...
-
-
-class RepeatedWarnings(logging.Filter):
-    """Hide a stream warning that another reader of the same data has already given."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._shown: set[str] = set()
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        text = record.getMessage().partition(": ")[2]  # without the reader's name for the stream
-        if text in self._shown:
-            return False
-        if text.endswith(ONCE):
-            self._shown.add(text)
-        return True
 
 
 class StreamWarnings:
