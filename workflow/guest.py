@@ -13,6 +13,7 @@ import resource
 import sys
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -87,14 +88,14 @@ def _random_restored() -> Iterator[None]:
 
 @contextmanager
 def _settings_restored() -> Iterator[None]:
-    search_path = set(sys.path)
+    search_path = Counter(sys.path)
     hook, handles_faults = sys.excepthook, faulthandler.is_enabled()
     kinds = (resource.RLIMIT_NOFILE, resource.RLIMIT_AS)
     limits = {kind: resource.getrlimit(kind) for kind in kinds}
     try:
         yield
     finally:
-        for folder in set(sys.path) - search_path:
+        for folder in (Counter(sys.path) - search_path).elements():
             if folder.endswith(RAY_LIBRARIES) or folder in _working_folders:
                 sys.path.remove(folder)
         if getattr(sys.excepthook, "__module__", "").startswith("ray."):
