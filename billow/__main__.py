@@ -1,5 +1,6 @@
 """Entry point of the `billow` command and of `python -m billow`."""
 
+import gc
 import sys
 
 from billow._conflicts import check_conflicts
@@ -15,12 +16,11 @@ def main() -> int:
     except ImportError as e:
         sys.stderr.write(f"billow: {e}\n")
         return 2
-    from workflow.utils.garbage import collection_paused
+    from workflow.cli.app import main as command_line
 
-    with collection_paused():
-        from workflow.cli.app import main as command_line
-
-    return command_line()
+    code = command_line()
+    gc.freeze()  # or Python collects PyTorch's objects several times while it exits
+    return code
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from workflow.cli.display.log_lines import configure_logging
 from workflow.cli.exit_codes import BAD_INPUT, DONE, FAILED, INTERRUPTED, UNREAD
 from workflow.cli.parser import Parser, ShowVersion, override_hint
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, sanitise_text
+from workflow.utils.garbage import collection_paused
 from workflow.utils.limits import raise_soft_limits, with_advice
 
 RUNS_CODE = """
@@ -28,7 +29,8 @@ Use only those that you trust."""
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in `argv` (default: `sys.argv[1:]`) and return its exit code."""
     raise_soft_limits()
-    options = _parse(argv)
+    with collection_paused():  # it imports the command
+        options = _parse(argv)
     configure_logging(verbose=options.verbose)
     try:
         code = int(options.command(options))

@@ -21,6 +21,8 @@ from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs.job import CONFIG, Job, JobStatus, read_manifest
 from workflow.jobs.query_pace import QueryPace
 from workflow.jobs.slurm import SlurmJob
+from workflow.monitor.overview_reader import read_overview
+from workflow.monitor.terminal import LiveView
 from workflow.process.host import in_container
 from workflow.state.journal import run_file
 from workflow.state.liveness import RunStatus, run_status
@@ -174,9 +176,6 @@ def _required_job(options: argparse.Namespace) -> Job:
 
 
 def _status(options: argparse.Namespace) -> int:
-    from workflow.monitor.overview_reader import read_overview
-    from workflow.monitor.terminal import LiveView
-
     folder, started = options.folder, run_file(options.folder).exists()
     try:
         job = find_job(folder, options.address) if started else _required_job(options)

@@ -9,7 +9,6 @@ from typing import Any
 from workflow.scoring.field_scores import FIELD_SCORES
 from workflow.state.journal import as_int
 from workflow.state.ledger import OVER_LIMIT
-from workflow.windows.tracks import FILLING, HELD_OUT
 
 OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds the intended drops
     "trained": "trained on",
@@ -38,6 +37,8 @@ def intended_outcome(reason: object) -> str:
     """Return the key in `OUTCOMES` of a frame that was dropped without any fault, or else ""."""
     if not isinstance(reason, str):
         return ""
+    from workflow.windows.tracks import FILLING, HELD_OUT  # `billow status` rarely needs it
+
     if reason.endswith((FILLING, HELD_OUT)):
         return "inputs"
     return "skipped" if reason.endswith(OVER_LIMIT) else ""
