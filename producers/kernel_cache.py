@@ -6,16 +6,18 @@ that it calls changes.
 
 from __future__ import annotations
 
+import fcntl
 import functools
 import hashlib
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 COMPILED = re.compile(
-    rb"^(from|import) (numba|llvmlite|producers\.solver\.unrolled|producers\.kernel_cache)",
+    rb"^(from|import) (numba|llvmlite|producers\.solver\.unrolled|.* import cached_kernel)",
     re.MULTILINE,
 ).search
 
@@ -46,3 +48,27 @@ def cached_kernel(**options: Any) -> Callable[[Callable[..., Any]], Any]:
             settings.CACHE_DIR = folder
 
     return decorate
+
+
+def compile_once(parts: Sequence[Callable[[], None]]) -> None:
+    """Call functions that compile kernels, and share that work with other processes.
+
+    Each process first takes the parts that no other is compiling. It then waits for the rest, and
+    finds their kernels in the cache.
+    """
+    taken_by_others = [part for part in parts if not _call_locked(part, fcntl.LOCK_NB)]
+    for part in taken_by_others:
+        _call_locked(part, 0)
+
+
+def _call_locked(part: Callable[[], None], flags: int) -> bool:
+    with ExitStack() as stack:
+        with suppress(OSError):  # without a cache or locks, each process compiles for itself
+            own_folder().mkdir(parents=True, exist_ok=True)
+            lock = stack.enter_context((own_folder() / f"{part.__name__}.lock").open("a"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | flags)
+            except BlockingIOError:
+                return False
+        part()
+    return True

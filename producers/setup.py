@@ -11,8 +11,6 @@ from producers.settings import SimulationSettings, Start
 from producers.simulation import Simulation
 from workflow.types import Array, Hosting
 
-BRIEF_UPDATES = 3e7  # electrons times steps; about three seconds on one core
-
 
 @dataclass(frozen=True, kw_only=True)
 class Setup(SimulationSettings):
@@ -22,12 +20,6 @@ class Setup(SimulationSettings):
     and the species e and i are written at first_step, first_step + period, ... up to and including
     last_step.
     """
-
-    @property
-    def is_brief(self) -> bool:
-        """See `workflow.abilities.source_abilities.MayBeBrief`."""
-        updates = math.prod(self.grid) * self.particles_per_cell * self.last_step
-        return updates < BRIEF_UPDATES and self.hosts == 1
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Simulation:
         """Return an iterator over the outputs. Ranks start when the first is requested."""

@@ -13,6 +13,7 @@ import numpy as np
 
 from producers import units
 from producers.farfield.sums import ParticleBlocks
+from producers.kernel_cache import compile_once
 from producers.parallel import hosts, ranks, rendezvous
 from producers.parallel.ranks import Outputs, Signal
 from producers.parallel.slots import OutputSlot, Slabs
@@ -134,11 +135,17 @@ def warm_up(plasma: pic.Plasma, far_field: FarField | None = None) -> None:
     (slab,) = pic.allocate(tiny, particles=1, zeros=pic.private_zeros)
     one = np.zeros((len(tiny.grid), 1))
     pic.place(slab, ELECTRON, one.astype(np.int32), one, np.zeros((3, 1)))
-    pic.step((slab,), keep=True)
-    OutputSlot.of((slab,), pic.private_zeros).fill((slab,))
-    if far_field is not None:
-        radiate(slab, {slab.index: far_field}, 1.0, 1)
-        far_field.amplitude()
+
+    def step() -> None:
+        pic.step((slab,), keep=True)
+        OutputSlot.of((slab,), pic.private_zeros).fill((slab,))
+
+    def observe() -> None:
+        if far_field is not None:
+            radiate(slab, {slab.index: far_field}, 1.0, 1)
+            far_field.amplitude()
+
+    compile_once([step, observe])
     log.info("kernels for %s are ready (%.1f s)", plasma.dtype, time.monotonic() - began)
 
 

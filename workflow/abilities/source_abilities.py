@@ -27,12 +27,6 @@ class EstimatesSize(Producer, Protocol):
         """Return the largest size of one iteration in memory."""
 
 
-class MayBeBrief(Producer, Protocol):
-    @property
-    def is_brief(self) -> bool:
-        """Whether it computes for less time than new processes would take to start."""
-
-
 class HasRanks(Protocol):
     @property
     def pids(self) -> Iterable[int]:

@@ -9,23 +9,26 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from workflow.config.source import SourceConfig
+from workflow.ensemble import member_main
 from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import SCAN_S, Feed, MakeFeed, OpenFeed, Output
 from workflow.ensemble.joined_feed import JoinedFeed, Secondary, finished_feed
 from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
 from workflow.errors import BillowError, NodeLost, sanitise_text
+from workflow.runtime.ray_private import fork_server
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
-from workflow.types import StreamState
+from workflow.types import Hosting, StreamState
 from workflow.utils.backoff import SEARCH_S, Backoff
 from workflow.utils.processes import PYTHON, python_environment, user_environment
 
@@ -108,7 +111,9 @@ class ProcessAttempt:
         assert source.ensemble is not None
         self._ensemble = source.ensemble
         self._name = f"member-{member.index}"
-        self._folder = run / "members" / f"{member.index}-{attempt}"
+        has_only_stream = source.producer is not None and self._ensemble.output is None
+        members = run / "stream" / "members" if has_only_stream else run / "members"
+        self._folder = members / f"{member.index}-{attempt}"
         self._log = run / "logs" / f"{self._name}-{attempt}.log"
         self._output = self._folder / (self._ensemble.output or "output.sst")
         self._secondary = source.secondary_streams
@@ -149,10 +154,14 @@ class ProcessAttempt:
             [*self._ensemble.launcher, *(self._ensemble.command or ())],
             {**values, "output": self._output, **member.parameters},
         )
-        if source.producer is not None:
-            spec = json.dumps(producer_spec(source.producer, member))
-            command += [*PYTHON, "-m", "workflow.ensemble.member_main", spec, str(member.seed)]
         inherited = python_environment() if source.producer else user_environment()
+        if source.producer is not None:
+            spec = producer_spec(source.producer, member)
+            arguments = [json.dumps(spec), str(member.seed), self._hosting(spec).value]
+            forking, variables = fork_server.member_launcher(source)
+            command += [*forking, *PYTHON, member_main.__file__, *arguments]
+            inherited |= variables
+            inherited.pop("RAY_RAYLET_PID", None)  # the launcher would take that for its parent
         with self._log.open("ab") as file:
             return subprocess.Popen(
                 command,
@@ -163,6 +172,12 @@ class ProcessAttempt:
                 stderr=subprocess.STDOUT,
                 process_group=self._guard.pid,
             )
+
+    def _hosting(self, producer: Mapping[str, Any]) -> Hosting:
+        """Ranks get processes of their own unless they would share a single core."""
+        is_local = not self._ensemble.launcher and producer.get("hosts", 1) == 1
+        cores = len(os.sched_getaffinity(0)) / self._ensemble.concurrency
+        return Hosting.INLINE if is_local and cores <= 1 else Hosting.PROCESSES
 
     def unstarted_s(self) -> float:
         return time.monotonic() - self._began if self._feed is None else 0.0

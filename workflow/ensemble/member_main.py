@@ -1,10 +1,11 @@
 """Entry point of a member that is a producer plug-in.
 
-python -m workflow.ensemble.member_main PRODUCER_JSON SEED
+python member_main.py PRODUCER_JSON SEED HOSTING
 """
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import sys
@@ -22,7 +23,7 @@ def main() -> None:
     """Write the producer's iterations to the output that the environment names."""
     send_warnings(f"member {os.environ.get('BILLOW_MEMBER', '')}")
     producer = build_producer(json.loads(sys.argv[1]))
-    iterations = producer.iterations(int(sys.argv[2]), hosting=Hosting.PROCESSES)
+    iterations = producer.iterations(int(sys.argv[2]), hosting=Hosting(sys.argv[3]))
     frames = next(iterations, None)  # ranks start before the stream has threads of its own
     path = Path(os.environ[OUTPUT])
     engine = path.suffix[1:]
@@ -36,3 +37,4 @@ def main() -> None:
 if __name__ == "__main__":
     sys.excepthook = lambda kind, error, trace: print_fatal_error(error)
     main()
+    gc.freeze()  # for a quick exit

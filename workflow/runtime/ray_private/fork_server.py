@@ -3,7 +3,8 @@
 A server starts before the driver loads its plug-ins, and imports beside it. Each Ray worker is
 then a fork of it (see `launcher`), which starts at once and shares the memory of the modules. The
 server runs no code of the user and computes nothing, so a fork inherits no thread pool. If it dies,
-the actors continue, and new ones start as ordinary processes.
+the actors continue, and new ones start as ordinary processes. The members of an ensemble of a
+built-in simulation are forks too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from workflow.process.signals import STOPS
+from workflow.runtime.ray_private import launcher
 from workflow.runtime.ray_private.launcher import FORK_SERVERS
 from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_variables import LOCAL_RAY, NO_ROUTE_LOOKUP, OWN_RAY, QUIET
@@ -27,6 +29,7 @@ from workflow.utils.processes import PYTHON, python_environment
 
 if TYPE_CHECKING:
     from workflow.config.loader import Config
+    from workflow.config.source import SourceConfig
 
 SERVER_MODULE = "workflow.runtime.ray_private.fork_server_main"
 ALL = ("workflow.runtime.ray_executor", "pydantic.fields", "pydantic.v1")  # Ray loads pydantic
@@ -36,6 +39,11 @@ SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker", "workflow.training.validation.validator")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
 KERNELS = "workflow.arrays.kernels"
+FORKED_MEMBERS = (
+    "workflow.ensemble.member_main",
+    "workflow.streams.writers.adios",
+    "numba.np.arraymath",  # which the first kernel would import
+)
 DEFAULTS = {"RAY_AUTH_MODE": "token", "OMP_NUM_THREADS": "1"}  # as an actor would get them
 
 _servers: dict[str, str] = {}  # the malloc settings of each running one, by address
@@ -51,7 +59,26 @@ def for_learners(config: Config) -> AbstractContextManager[None]:
 
 def for_readers(config: Config) -> AbstractContextManager[None]:
     """Return that of the readers. With their malloc cache, a learner's heap would grow tenfold."""
-    return _for_run(config, READERS, reader_environment(python_environment()))
+    modules = [*READERS]
+    if module := _module_of_members(config.source):
+        modules += [*MEMBERS, module, *FORKED_MEMBERS]
+    return _for_run(config, modules, reader_environment(python_environment()))
+
+
+def member_launcher(source: SourceConfig) -> tuple[list[str], dict[str, str]]:
+    """Return the words and variables that make a member a fork of the readers' server, if any."""
+    if not (_servers and _module_of_members(source)):
+        return [], {}
+    words = [sys.executable, "-I", "-S", launcher.__file__]
+    return words, reader_environment(python_environment() | variables())
+
+
+def _module_of_members(source: SourceConfig) -> str:
+    """Return that of a built-in producer. A user's may need other thread pools than an actor."""
+    if source.ensemble is None or source.ensemble.launcher or source.producer is None:
+        return ""
+    module = str(source.producer.get("use")).partition(":")[0]
+    return module if module.startswith("producers.") else ""
 
 
 def _for_run(
@@ -78,8 +105,9 @@ def modules_for(config: Config) -> Sequence[str]:
     """Return the modules of shards and learners. With GPUs, each learner imports its PyTorch."""
     if gpus.may_exist():
         return SHARDS
-    built_in = str(config.learners.optimizer.get("use")).startswith("learners.optimizers:")
-    if built_in and config.learners.schedule is None:
+    package, _, name = str(config.learners.optimizer.get("use")).partition(":")
+    # A schedule replaces the other built-in optimizers by those of PyTorch.
+    if package == "learners.optimizers" and (name == "Soap" or config.learners.schedule is None):
         return LEARNERS
     return (*LEARNERS, TORCH_OPTIM)
 

@@ -16,8 +16,8 @@ import socket
 import sys
 from collections.abc import Mapping
 
-from workflow.process.parent_death import exit_with_pipe
-from workflow.runtime.ray_private.launcher import AGENT, peer_of
+from workflow.process.parent_death import exit_with_parent, exit_with_pipe
+from workflow.runtime.ray_private.launcher import AGENT, EXIT_CODE, MEMBER, peer_of
 
 # Libraries read these variables when they are loaded, so a fork cannot have other values.
 READ_ON_IMPORT = (
@@ -54,6 +54,8 @@ def main() -> None:
         endless, _ = os.pipe()
         os.dup2(endless, 0)
         sys.path.insert(0, os.path.dirname(sys.argv[0]))
+    if sys.argv[0].endswith(MEMBER):
+        _report_exit_of_fork(line)
     line.detach()  # it stays open until the process has ended
     runpy.run_path(sys.argv[0], run_name="__main__")
 
@@ -67,6 +69,15 @@ def _fork_for_each(listener: socket.socket) -> socket.socket:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             return line
         line.close()
+
+
+def _report_exit_of_fork(line: socket.socket) -> None:
+    """Return in a further fork, as only its parent can learn that a signal has killed it."""
+    if child := os.fork():
+        _, status = os.waitpid(child, 0)
+        line.send(EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
+        os._exit(0)
+    exit_with_parent()
 
 
 def _fits(environment: Mapping[str, str]) -> bool:

@@ -6,8 +6,8 @@ An orphaned agent otherwise tries for a minute to report the raylet's death to a
 too, and a starting worker tries as long to connect. Only the standard library is imported, for a
 quick start.
 
-If there is a fork server, it runs the program. This process then stands in for it as the raylet's
-child, and each of the two ends with the other.
+If there is a fork server, it runs the program, which may also be a member of an ensemble. This
+process then stands in for it as its parent's child, and each of the two ends with the other.
 """
 
 import ctypes
@@ -21,6 +21,8 @@ import sys
 SET_PARENT_DEATH_SIGNAL = 1  # prctl option; it persists across exec
 FORK_SERVERS = "BILLOW_FORK_SERVERS"  # JSON: abstract socket addresses by GLIBC_TUNABLES
 WORKER, AGENT = "workers/default_worker.py", "runtime_env/agent/main.py"
+MEMBER = "ensemble/member_main.py"
+EXIT_CODE = struct.Struct("i")  # which only a member reports
 CREDENTIALS = struct.Struct("iII")  # process, user, group
 CONTEXT, LANGUAGE = "--serialized-runtime-env-context=", "--language=PYTHON"
 
@@ -72,8 +74,19 @@ def run_forked(arguments: list[str], environment: dict[str, str]) -> bool:
             started = bool(line.recv(1))
         except OSError:
             return False
-        line.recv(1)
+        code = line.recv(EXIT_CODE.size)
+    if started and arguments[0].endswith(MEMBER):
+        exit_like(EXIT_CODE.unpack(code)[0] if code else -signal.SIGKILL)
     return started
+
+
+def exit_like(code: int) -> None:
+    """Exit with a code, or by the signal that a negative one stands for."""
+    if code < 0:
+        if code != -signal.SIGKILL:
+            signal.signal(-code, signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    sys.exit(code)
 
 
 if __name__ == "__main__":
@@ -83,6 +96,6 @@ if __name__ == "__main__":
             signal.pause()
         program, added = without_setup(sys.argv[1:])
         variables = {**os.environ, **added}
-        script = program[2:] if program[1] == "-u" else program[1:]
-        if not (script[0].endswith((WORKER, AGENT)) and run_forked(script, variables)):
+        script = program[2:] if program[1] in ("-u", "-P") else program[1:]
+        if not (script[0].endswith((WORKER, AGENT, MEMBER)) and run_forked(script, variables)):
             os.execve(program[0], program, variables)
