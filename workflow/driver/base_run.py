@@ -518,6 +518,8 @@ class BaseRun(ABC):
 
     def _waiting_for(self) -> str:
         """Describe the actor or the data that holds up training, or return ""."""
+        if self._producer_is_starting():
+            return ""
         for_data = ""
         if self.training.idle():
             for_data = self.supervisor.waiting_for() or self.ingest.waiting_for()
@@ -531,7 +533,13 @@ class BaseRun(ABC):
         if waited_s < STALLED_S or not isinstance(self.executor, InlineExecutor):
             return ""
         running = self.executor.running()
-        return "" if running is None else OpenCall(*running, waited_s).describe()
+        if running is None or self._producer_is_starting():
+            return ""
+        return OpenCall(*running, waited_s).describe()
+
+    def _producer_is_starting(self) -> bool:
+        """Loading and compiling are no stall. The status names them; see `RunStats.awaited`."""
+        return self.plan.producer is not None and not self.ingest.in_flight.begun
 
     def _wait(self) -> None:
         """Wait for the results of actors, and pass them to their handlers."""

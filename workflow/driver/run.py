@@ -85,7 +85,7 @@ class Run(BaseRun):
         self._first_step = None if saved is None else saved.facts["step"]
         self._restoring = False
         self._is_resizing = False
-        self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
+        self._faults = FaultInjector(self.config.faults, self.journal, self._pid, self._note_kill)
         self._telemetry: Telemetry | None = None
         self.refused = False
         self.refresh: Callable[[], None] = lambda: None
@@ -342,6 +342,11 @@ class Run(BaseRun):
         if name.startswith("shard-"):
             name = self.feed.shards[actor_index(name)].name  # of its server
         return next((h.pid for h in self._local_actors() if h.name == name), None)
+
+    def _note_kill(self, pid: int, why: str) -> None:
+        for actor in self._local_actors():
+            if actor.pid == pid:
+                actor.known_death = why
 
     def _training_actors(self) -> list[ActorHandle]:
         return [*(m.node for m in self.learners.members.values()), *self.training.reducers.nodes]

@@ -13,6 +13,7 @@ from typing import Any
 
 from workflow.driver.context import DataContext
 from workflow.driver.folder import write_json
+from workflow.driver.monitoring.pipeline import Pipeline
 from workflow.ensemble.report import ensemble_summary
 from workflow.errors import CheckpointError, DataError
 from workflow.monitor.run_warnings import read_warnings
@@ -107,6 +108,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "checkpoint": _newest_checkpoint(run),
         "damaged_frames": run.damaged_frames,
         "signal": run.stop_asked or None,
+        "pipeline": _pipeline(run),
         "stream_state": state.value if state else None,
         "frames_produced": balance.produced,
         "frames_seen": balance.received,
@@ -163,6 +165,18 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "peak_memory_bytes": {**run.peaks, **produced["peaks"]},
         "warnings": read_warnings(run.folder).lines(),  # last, as the entries above may warn
     }
+
+
+def _pipeline(run: DataContext) -> dict[str, object] | None:
+    if not hasattr(run, "ingest"):
+        return None
+    pipeline = Pipeline.of(
+        run.config,
+        transform_actors=len(run.ingest.readers),
+        learners=len(run.training.hardware.get("devices", ())),
+        inline=run.inline,
+    )
+    return pipeline.to_stored()
 
 
 def _warn_of_unreached_limit(run: DataContext) -> None:

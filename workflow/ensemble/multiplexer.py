@@ -154,10 +154,12 @@ class Multiplexer:
         index = turns[0]
         attempt = self._running[index].attempt
         number = self._history.members[index].attempt
-        what = "has not begun its output" if attempt.unstarted_s() else "owes its next output"
+        member = f"member {index} (attempt {number})"
+        text = f"the ensemble is stalled: {member} owes its next output"
+        if attempt.unstarted_s():
+            text = f"{member} is starting, and has not begun its output"
         line = attempt.last_line()
-        log_note = f"; its log ends with: {line}" if line else ""
-        return f"member {index} (attempt {number}) {what}{log_note}"
+        return f"{text}; its log ends with: {line}" if line else text
 
     def catch_up(self, index: int) -> bool:
         """Let a member repeat published outputs out of turn. Return False if it cannot."""

@@ -233,6 +233,8 @@ class RunStats:
             return "the simulation to load or compile"
         if not self._has_actors:
             return "Ray and its actors to start" if self._on_ray else LOADING
+        if not self._iterations and self.ensemble.total:
+            return "the simulations to start or compile"
         if not self._iterations:
             return "the simulation's first output"
         if self.steps:

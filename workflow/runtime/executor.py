@@ -37,6 +37,7 @@ class ActorHandle:
     pid: int | None = None
     host: str | None = None
     gpus: str = ""  # the IDs of those that are reserved for it, separated by commas
+    known_death: str = ""  # how the run itself has killed its process, if it has
 
 
 @dataclass(frozen=True)

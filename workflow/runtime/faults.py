@@ -16,11 +16,20 @@ log = logging.getLogger(__name__)
 
 
 class FaultInjector:
-    """Sends the configured signals. `pid` maps an actor name to its process, or None if absent."""
+    """Sends the configured signals.
+
+    `pid` maps an actor name to its process, or None if absent. `on_kill` gets each killed process
+    and an explanation.
+    """
 
     def __init__(
-        self, planned: Sequence[FaultConfig], journal: Journal, pid: Callable[[str], int | None]
+        self,
+        planned: Sequence[FaultConfig],
+        journal: Journal,
+        pid: Callable[[str], int | None],
+        on_kill: Callable[[int, str], None] = lambda pid, why: None,
     ) -> None:
+        self._on_kill = on_kill
         self._planned, self._journal, self._pid = list(planned), journal, pid
         self._frozen: list[tuple[float, int]] = []  # (time.monotonic() to continue at, pid)
 
@@ -41,6 +50,8 @@ class FaultInjector:
                 self._miss(fault, "the process had already exited")
                 continue
             self._journal.write("fault/inject", node=fault.actor, signal=fault.signal, pid=pid)
+            if fault.signal == "KILL":
+                self._on_kill(pid, f"killed at step {steps}, as the config's `faults` orders")
             if fault.duration_s is not None:
                 self._frozen.append((time.monotonic() + fault.duration_s, pid))
         for until, pid in [entry for entry in self._frozen if entry[0] <= time.monotonic()]:

@@ -736,7 +736,8 @@ class RayExecutor:
                 raise DeliberateLoss(reason) from e
             if getattr(e, "actor_init_failed", False):
                 raise self._start_failure(call.node, str(e)) from e
-            raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
+            why = call.node.known_death or f"its process died ({_failure_reason(e)})"
+            raise NodeLost(f"{call.node.name}: {why}") from e
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
             self._helpers.forget(call.node)
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e

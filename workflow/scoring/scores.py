@@ -106,8 +106,17 @@ def better_baselines(value: float, baselines: Mapping[str, float]) -> list[str]:
 
 
 def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: float | None) -> str:
-    """State a model's error beside those of its baselines, and whether it loses to any."""
+    """State a model's error beside those of its baselines, and by how much it wins or loses."""
     shown = {"model": value, **baselines, **({} if floor is None else {"sampling floor": floor})}
     text = f"{metric}: " + ", ".join(f"{name} {error:.3g}" for name, error in shown.items())
     better = better_baselines(value, baselines)
-    return f"{text}. The model LOSES to: {', '.join(better)}." if better else f"{text}."
+    if not baselines:
+        return f"{text}."
+    best = min(baselines, key=baselines.__getitem__)
+    outcome = f"The model LOSES to: {', '.join(better)}." if better else "The model wins."
+    if value == baselines[best]:
+        return f"{text}. The model ties with {best}."
+    if not (baselines[best] > 0 and math.isfinite(value)):
+        return f"{text}. {outcome}"
+    ratio = value / baselines[best]
+    return f"{text}. {outcome} Its error is {ratio:.2f} times that of the best baseline, {best}."

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from workflow.averaging.schemes import describe_devices
 from workflow.cli.display.next_commands import next_commands, unreached_limit
+from workflow.driver.monitoring.pipeline import Pipeline
 from workflow.driver.source.simulation_outlook import describe_outlook
 from workflow.errors import CheckpointError, DataError
 from workflow.monitor.run_stats import one_line, sanitise, weak_phases
@@ -53,6 +54,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
     lost_processes = of_losses if summary.get("restarts") else []
     rows = [
         ("status", spelled(_status(summary)) + unreached_limit(summary, folder)),
+        *_pipeline(summary),
         *_training(summary),
         *_validation(summary),
         *_data(summary, _frame_noun(folder)),
@@ -81,15 +83,21 @@ def _status(summary: Summary) -> str:
     return f"{state} ({reason or 'the source has no more data'})"
 
 
+def _pipeline(summary: Summary) -> Rows:
+    if pipeline := Pipeline.from_stored(summary.get("pipeline")):
+        yield "pipeline", pipeline.describe()
+
+
 def _training(summary: Summary) -> Rows:
     text = (
         f"{counted(summary['training_steps'], 'step')} on {counted(summary['samples'], 'sample')}"
     )
     text += f" in {summary['wall_s']:.0f} s"
     if devices := summary.get("devices"):
-        text += f", on {describe_devices(devices)}"
-        if set(devices) != {"CPU"}:  # GPUs may have fallen back on a slower scheme
-            text += f"; scheme {summary['scheme']}"
+        if set(devices) == {"CPU"}:
+            text += ", on CPU"
+        else:  # GPUs may have fallen back on a slower scheme
+            text += f", on {describe_devices(devices)}; scheme {summary['scheme']}"
     if bottleneck := summary.get("bottleneck"):
         text += f"; bottleneck: {bottleneck['stage']}"
     if skipped := summary.get("steps_skipped"):
@@ -138,9 +146,7 @@ def _validation_notes(facts: Mapping[str, Any]) -> str:
     elif facts.get("between_training_outputs"):
         lines.append("optimistic: they lie between training outputs; see validation.data")
     if facts.get("units_moved"):
-        lines.append(
-            "the normalisation moved, and with it the units of this loss; see the baselines"
-        )
+        lines.append("its scale followed the data during the run, so judge by the baselines")
     return "\n".join(lines)
 
 

@@ -119,12 +119,12 @@ class MemberIngest(IngestCoordinator):
         )
 
     def waiting_for(self) -> str:
-        """Describe the member that holds up the stream if it is stalled, or return ""."""
+        """Describe the member that has held up the stream for long, or return ""."""
         silent_s = time.monotonic() - self._published_at
         if silent_s < self._silence_s or not self.in_flight.has_room():
             return ""
         member = self._merged.members.waiting_for()
-        return with_start(f"the ensemble is stalled: {member}", silent_s) if member else ""
+        return with_start(member, silent_s) if member else ""
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
         """Replace an actor. Its members fail, so that the multiplexer starts them again."""
