@@ -10,7 +10,6 @@ pytestmark = [pytest.mark.medium, pytest.mark.no_forks]
 SMALLER = (
     "source.ensemble.members=3",
     "source.producer.last_step=600",
-    "learners.count=2",
     "learners.schedule.total_iters=30",
     "validation.evaluate_every=5",
 )
@@ -24,7 +23,12 @@ def test_it_trains_replaces_a_learner_resumes_and_exports(tmp_path):
 
     (tmp_path / "my.yaml").write_text(complete("init"))
     kill = "faults=[{at_step: 5, actor: learner-1}]"
-    complete("run", "my.yaml", *SMALLER, kill, "limits.max_steps=20", "--out=run")
+    output = complete("run", "my.yaml", *SMALLER, kill, "limits.max_steps=20", "--out=run")
+    words = " ".join(output.split())
+    assert "-> ADIOS2 SST ->" in words
+    assert "3 learners -> rule mixed_trimmed_mean; on Ray" in words
+    assert "as the config's `faults` orders" in words
+    assert "stalled" not in words
     first = billow.load_run(tmp_path / "run").summary
     assert (first["training_steps"], first["restarts"], first["frames_lost"]) == (20, 1, 0)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -133,16 +132,3 @@ def group_specs(learners: Sequence[Capabilities], scheme: str, **shared: Any) ->
         )
         for rank, learner in enumerate(learners)
     ]
-
-
-def describe_hardware(scheme: str, devices: Sequence[str]) -> str:
-    """Return one line about a group."""
-    return f"{describe_devices(devices)}; scheme {scheme}"
-
-
-def describe_devices(devices: Sequence[str]) -> str:
-    """List a group's devices. Many GPUs are counted by model."""
-    if len(devices) > 4:
-        devices = [device.partition(" (")[2][:-1] or device for device in devices]
-    names = [f"{n} x {name}" if n > 1 else name for name, n in Counter(devices).items()]
-    return ", ".join(names)

@@ -12,11 +12,16 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
 
-from workflow.averaging.schemes import describe_hardware
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
-from workflow.monitor.wording import OUTCOMES, counted, frame_noun, intended_outcome
+from workflow.monitor.wording import (
+    OUTCOMES,
+    counted,
+    describe_hardware,
+    frame_noun,
+    intended_outcome,
+)
 from workflow.scoring.phases import PHASES
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import better_baselines, verdict

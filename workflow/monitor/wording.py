@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
@@ -67,3 +68,16 @@ def explain_metric(metric: str) -> str:
         **{score.name: score.definition for score in FIELD_SCORES},
     }
     return f"{kind} is {definitions[kind]}." if kind in definitions else ""
+
+
+def describe_hardware(scheme: str, devices: Sequence[str]) -> str:
+    """Return one line about a group."""
+    return f"{describe_devices(devices)}; scheme {scheme}"
+
+
+def describe_devices(devices: Sequence[str]) -> str:
+    """List a group's devices. Many GPUs are counted by model."""
+    if len(devices) > 4:
+        devices = [device.partition(" (")[2][:-1] or device for device in devices]
+    names = [f"{n} x {name}" if n > 1 else name for name, n in Counter(devices).items()]
+    return ", ".join(names)

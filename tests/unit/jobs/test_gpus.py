@@ -5,12 +5,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import small_config
-from workflow.averaging.schemes import Capabilities, choose, describe_hardware, group_specs
+from workflow.averaging.schemes import Capabilities, choose, group_specs
 from workflow.errors import ConfigError
 from workflow.jobs.gpu_shares import cpu_training_warning, simulation_gpus
 from workflow.jobs.settings import SlurmSettings, load_settings
 from workflow.jobs.slurm import batch_script
 from workflow.jobs.slurm_options import count_gpus
+from workflow.monitor.wording import describe_hardware
 from workflow.utils.gpus import CUDA, HIP, ORDINAL, ROCR, listed, only, share
 
 PROFILES = sorted((Path(__file__).parents[3] / "examples/cluster").glob("[!r]*.yaml"))

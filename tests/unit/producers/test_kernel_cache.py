@@ -1,5 +1,6 @@
 """Kernels are compiled anew when anything changes that is compiled into them, and only then."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import producers
+from producers import kernel_cache
 
 pytestmark = pytest.mark.no_forks
 
@@ -56,3 +58,20 @@ assert numba.config.CACHE_DIR == os.environ["NUMBA_CACHE_DIR"]
         environment = os.environ | {"NUMBA_CACHE_DIR": given, "PYTHONPATH": str(PACKAGE.parent)}
         found = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
         assert Path(found.strip()).parent == wanted
+
+
+def test_a_part_that_another_process_compiles_is_left_until_last(tmp_path, monkeypatch):
+    monkeypatch.setattr(kernel_cache, "own_folder", lambda: tmp_path)
+    order = []
+
+    def first():
+        order.append("first")
+
+    def second():
+        order.append("second")
+        other.close()
+
+    with (tmp_path / "first.lock").open("a") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        kernel_cache.compile_once([first, second])
+    assert order == ["second", "first"]

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from workflow.runtime.ray_private import fork_server
-from workflow.runtime.ray_private.launcher import AGENT, WORKER
+from workflow.runtime.ray_private.launcher import AGENT, MEMBER, WORKER
 from workflow.runtime.ray_private.launcher import __file__ as LAUNCHER
 from workflow.utils.processes import python_environment
 
@@ -95,3 +95,20 @@ def test_an_agent_that_waits_on_its_input_dies_with_its_launcher(worker):
             time.sleep(0.01)
         launcher.kill()
         fork.wait(20)
+
+
+@pytest.mark.parametrize(
+    ("ending", "code"),
+    [
+        ("pass", 0),
+        ("sys.exit(7)", 7),
+        ("1 / 0", 1),
+        ("os.kill(os.getpid(), 9)", -9),
+        ("os.kill(os.getpid(), 15)", -15),
+    ],
+)
+def test_a_forked_member_passes_on_its_exit_code(worker, ending, code):
+    with worker(MEMBER, SCRIPT + ending) as (launcher, report):
+        assert report["forked"]
+        launcher.stdin.close()
+        assert launcher.wait(10) == code

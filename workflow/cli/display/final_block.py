@@ -12,7 +12,6 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from workflow.averaging.schemes import describe_devices
 from workflow.cli.display.next_commands import next_commands, unreached_limit
 from workflow.driver.monitoring.pipeline import Pipeline
 from workflow.driver.source.simulation_outlook import describe_outlook
@@ -23,6 +22,7 @@ from workflow.monitor.terminal import COLOURS
 from workflow.monitor.wording import (
     OUTCOMES,
     counted,
+    describe_devices,
     explain_metric,
     frame_noun,
     intended_outcome,

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Mapping
 
 from workflow.process.parent_death import exit_with_parent, exit_with_pipe
+from workflow.process.signals import STOPS
 from workflow.runtime.ray_private.launcher import AGENT, EXIT_CODE, MEMBER, peer_of
 
 # Libraries read these variables when they are loaded, so a fork cannot have other values.
@@ -78,6 +79,7 @@ def _report_exit_of_fork(line: socket.socket) -> None:
         line.send(EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
         os._exit(0)
     exit_with_parent()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
 
 
 def _fits(environment: Mapping[str, str]) -> bool:
