@@ -17,22 +17,26 @@ from workflow.abilities.context_arrays import context_of
 from workflow.contract import DataContract
 from workflow.errors import DataError
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
+from workflow.scoring.estimates import estimates_of, is_no_estimate
 from workflow.scoring.field_scores import (
     ENSEMBLE_COLUMNS,
     EQUAL_CELLS,
     FIELD_SCORES,
     Cells,
+    SpreadFloors,
     TrueField,
     draws_differ,
     ensemble_scores,
 )
 from workflow.scoring.field_scores import vrmse as vrmse
 from workflow.scoring.member_scores import Origin, by_member, varied_parameters
-from workflow.scoring.rollout_verdict import HorizonErrors, RangeWatch, RolloutVerdict
+from workflow.scoring.rollout_verdict import RolloutVerdict
+from workflow.scoring.rollouts import RolloutEvaluator
+from workflow.scoring.scores import verdict
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
-from workflow.windows.rollout import masked_like
-from workflow.windows.trajectories import SampleRollout
+from workflow.windows.rollout import latest_frame, masked_like
+from workflow.windows.steps import INPUT, POSITIONS
 
 Arrays = Mapping[str, Array]
 SHOWN_STEPS = 8
@@ -64,10 +68,13 @@ class SamplePredictor:
         self._rng = np.random.default_rng(seed)
 
     def __call__(self, arrays: Arrays) -> Array:
-        batch = {name: arrays[name][None] for name in self._inputs}
+        return np.asarray(self.predict_batch([arrays])[0])
+
+    def predict_batch(self, samples: Sequence[Arrays]) -> Array:
+        batch = {name: np.stack([arrays[name] for arrays in samples]) for name in self._inputs}
         with self._surrogate.seeded(int(self._rng.integers(2**62))):
             outputs = self._surrogate.results("predict", batch)
-        return np.asarray(outputs[self._target][0])
+        return np.asarray(outputs[self._target])
 
     def is_stochastic(self, arrays: Arrays) -> bool:
         """Return whether the predictions for a sample differ by more than rounding."""
@@ -117,7 +124,7 @@ class _Example(NamedTuple):
 
 
 class FieldEvaluation:
-    """Accumulates errors over samples, holding one rollout per trajectory in memory.
+    """The tables and pictures of `billow evaluate`: single steps, and a `RolloutEvaluator`'s.
 
     Args:
         predict: A `SamplePredictor`.
@@ -128,7 +135,9 @@ class FieldEvaluation:
         draws: Predictions per sample. With several, "model" is the mean error of a single one.
         nearest: Gives the baseline of a model without a history.
         periodic: See `DriftAndPower`.
-        extremes: The lowest and highest value of each channel in training, if they are known.
+        baselines: Arrays that estimate the target.
+        steps: The length of the rollouts beyond the data; see `RolloutEvaluator.conclude`.
+        **options: Those of `RolloutEvaluator`.
     """
 
     def __init__(
@@ -142,19 +151,25 @@ class FieldEvaluation:
         draws: int = 1,
         nearest: Callable[[Arrays], Array] | None = None,
         periodic: bool | Sequence[bool] | None = False,
-        extremes: Array | None = None,
+        baselines: Sequence[str] = (),
+        steps: int | None = None,
+        **options: Any,
     ) -> None:
         self._drift_and_power = DriftAndPower(periodic)
-        self._watch = RangeWatch(extremes)
+        self._rollouts = RolloutEvaluator(
+            self._predict_batch, history=history, horizon=horizon, unforced=interpolate, **options
+        )
+        self._floors = SpreadFloors()
+        self._baselines = baselines
+        self._steps = steps
         self._draws = draws
         self._nearest = nearest
         self._columns: list[str] = []
+        self._compared_with: list[str] = []
+        self._hidden = ""  # a baseline that has turned out to be none
         self._predict = predict
         self._target = target
         self._history = history
-        self._horizon = horizon
-        self._interpolate = interpolate
-        self._trajectories: dict[Hashable, SampleRollout] = {}
         self._errors: dict[int, list[Array]] = {}  # steps -> (columns, channels)
         self._example: _Example | None = None
         self._origin: Origin | None = None  # of the latest sample
@@ -183,39 +198,41 @@ class FieldEvaluation:
                 f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
             )
         self._origin = origin
+        estimates = estimates_of(
+            arrays, self._target, self._baselines, with_input=not self._history
+        )
         if not self._history:
-            self._score(
-                1, truth, cells, prediction, self._nearest(inputs) if self._nearest else None
-            )
+            if self._nearest:
+                estimates = {"nearest": self._nearest(inputs), **estimates}
+            key = object() if POSITIONS in arrays else trajectory  # designs follow no time
+            field = self._floors.true_field(key, truth, cells)
+            self._score(1, truth, field, cells, prediction, estimates)
             return
-        fresh = SampleRollout(inputs, prediction, position, self._history)
-        self._watch.add_data(truth)
-        self._watch.add_data(fresh.rollout.start[0])
-        if scored:
-            self._score(1, truth, cells, prediction, fresh.rollout.start[0])
-        running = self._trajectories.get(trajectory)
-        if running is None or not running.can_reach(
-            inputs, position, horizon=self._horizon, unforced=self._interpolate
-        ):
-            self._trajectories[trajectory] = fresh
-            self._watch.add_prediction(fresh)
+        start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]
+        valid = masked_like(start, truth)  # nothing is predicted where it was invalid
+        field = self._floors.true_field(trajectory, valid, cells, start=start)
+        self._rollouts.observe(inputs, truth, trajectory, position)
+        met = self._rollouts.follow(
+            inputs, truth, trajectory, position, cells=cells, first=prediction
+        )
+        if not scored:
             return
-        while running.position < position:
-            running.step_towards(self._predict, inputs, position)
-            self._watch.add_prediction(running)
-        if scored:
-            rollout = running.rollout
-            self._score(rollout.steps, truth, cells, running.prediction, rollout.start[0])
+        self._score(1, valid, field, cells, prediction, {"persistence": start, **estimates})
+        for one in met:
+            if one.steps > 1:
+                baselines = {"persistence": one.start, **estimates}
+                self._score(one.steps, one.truth, one.field, cells, one.draws, baselines)
+
+    def _predict_batch(self, samples: Sequence[Arrays], like: Array) -> Array:
+        if isinstance(self._predict, SamplePredictor):
+            return self._predict.predict_batch(samples)
+        return np.stack([self._predict(arrays) for arrays in samples])
 
     def _score(
-        self, steps: int, truth: Array, cells: Cells, draws: Array, start: Array | None = None
+        self, steps: int, truth: Array, field: TrueField, cells: Cells, draws: Array, others: Arrays
     ) -> None:
-        if start is not None:  # nothing is predicted where it was invalid
-            truth = masked_like(start, truth)
-        field = TrueField(truth, cells)
-        guesses = {"model": draws}
-        if start is not None:
-            guesses["persistence" if self._history else "nearest"] = start[None]
+        guesses = {"model": draws, **{name: guess[None] for name, guess in others.items()}}
+        self._compared_with = [*others]
         columns = {
             name + f" {score.name}" * (score is not FIELD_SCORES[0]): score.of_draws(field, guess)
             for score in FIELD_SCORES
@@ -242,6 +259,7 @@ class FieldEvaluation:
         if old is None or (new.steps, new.error) >= (old.steps, old.error):
             self._example = new
 
+    @np.errstate(all="ignore")
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
         """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
         first = np.stack(self._errors[1])
@@ -250,7 +268,14 @@ class FieldEvaluation:
         if len(channels) != first.shape[2]:
             channels = [f"channel {i}" for i in range(first.shape[2])]
         later = [errors for steps, some in self._errors.items() if steps > 1 for errors in some]
-        means = partial(_means, columns=self._columns)
+        input_error = _means(first, self._columns).get(INPUT, 0.0)
+        if is_no_estimate(INPUT, input_error, self._baselines):
+            self._hidden = INPUT
+        means = partial(_means, columns=self._columns, hidden=self._hidden)
+        by_origin = (
+            (origin, {name: e for name, e in errors.items() if name != self._hidden})
+            for origin, errors in self._by_origin
+        )
         results: dict[str, Any] = {
             "format": 1,
             **({"draws": self._draws} if self._draws > 1 else {}),
@@ -258,12 +283,11 @@ class FieldEvaluation:
             "rollout": means(np.stack(later)) if later else None,
             "channels": {name: means(first[..., i : i + 1]) for i, name in enumerate(channels)},
             "steps": {n: means(np.stack(self._errors[n])) for n in sorted(self._errors)},
-            "members": by_member(self._by_origin),
+            "members": by_member(by_origin),
         }
         if self._history:
-            by_steps = results["steps"].items()
-            errors = [HorizonErrors(n, one["model"], one["persistence"]) for n, one in by_steps]
-            results["verdict"] = self._watch.judged(RolloutVerdict.of_errors(errors)).to_stored()
+            findings = self._rollouts.conclude(channels, steps=self._steps)
+            results["verdict"] = findings.verdict.to_stored()
             results["drift_and_power"] = self._drift_and_power.results(channels)
         return results
 
@@ -285,8 +309,12 @@ class FieldEvaluation:
                 f"The model is stochastic; {self._draws} draws were scored. If it is calibrated, "
                 "their spread equals mean_error, the error of their mean. Judge it by its crps."
             )
-        if verdict := RolloutVerdict.from_stored(results.get("verdict")):
-            lines += [*table_lines(results["drift_and_power"]), *verdict.sentences()]
+        else:
+            own = results["one_step"]
+            baselines = {name: own[name] for name in self._compared_with if name in own}
+            lines.append(verdict("VRMSE", own["model"], baselines | {"mean": 1.0}, None))
+        if of_rollouts := RolloutVerdict.from_stored(results.get("verdict")):
+            lines += [*table_lines(results["drift_and_power"]), *of_rollouts.sentences()]
         return "\n".join(lines)
 
     def write(self, folder: Path, results: Mapping[str, Any]) -> None:
@@ -306,7 +334,7 @@ class FieldEvaluation:
         figure = Figure(figsize=(14, 3.5), layout="constrained")
         curves, *panels = (figure.add_subplot(1, 4, i + 1) for i in range(4))
         steps = results["steps"]
-        for name in self._columns:
+        for name in [name for name in self._columns if name in results["one_step"]]:
             curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()
@@ -358,9 +386,10 @@ def _draw_members(file: Path, members: Sequence[Mapping[str, Any]]) -> None:
     figure.savefig(file)
 
 
-def _means(errors: Array, columns: Sequence[str]) -> dict[str, float]:
+def _means(errors: Array, columns: Sequence[str], hidden: str = "") -> dict[str, float]:
     """Average errors (samples, columns, channels) where they are defined."""
     defined = ~np.isnan(errors[:, 0])
     means = [float(e[defined].mean()) if defined.any() else math.nan for e in errors.swapaxes(0, 1)]
-    named = dict(zip(columns, means, strict=True))
+    pairs = zip(columns, means, strict=True)
+    named = {name: mean for name, mean in pairs if name.partition(" ")[0] != hidden}
     return {**named, "samples": int(defined.any(axis=1).sum())}

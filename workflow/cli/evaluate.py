@@ -42,7 +42,8 @@ def add_options(command: argparse.ArgumentParser) -> None:
         "--rollout",
         type=int,
         metavar="N",
-        help="steps per rollout of a field surrogate (default: 30)",
+        help="steps per rollout of a field surrogate, also beyond the data (default: compare all "
+        "validation samples, or 30 steps with --on, and try ten times as many)",
     )
     command.add_argument(
         "--trained-on",

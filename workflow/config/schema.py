@@ -111,6 +111,11 @@ class ValidationConfig(ConfigSection):
         description="A [fixed validation set](scores.md#a-fixed-validation-set): files or "
         "configs, as for `billow evaluate --on`, or a config itself. Nothing is then held out.",
     )
+    baselines: list[Name] = Field(
+        [],
+        description="Arrays of a sample that estimate its target, such as a classical closure. "
+        "The model is [compared with them](scores.md#baselines-of-a-field).",
+    )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6,
         description="One in this many outputs is used for validation, and "

@@ -351,6 +351,7 @@ class BaseRun(ABC):
         self.validator.previews.columns = self._cloud_columns
         self.validator.rollouts.spacing = self._sample_spacing
         self.validator.rollouts.extremes = self._extremes
+        self.validator.rollouts.channels = self._channels
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
         baselines.mirrors = spectrum_mirrors(build_augmentation(self.config, self.plan.chain))
@@ -386,6 +387,9 @@ class BaseRun(ABC):
         in_flight = self.ingest.in_flight
         known = in_flight.ordered.windows.extremes if in_flight.ordered else {}
         return by_channel(known, in_flight.contract(), TARGET)
+
+    def _channels(self) -> list[str]:
+        return [channel.label for channel in self.ingest.in_flight.contract().channels([TARGET])]
 
     def _fix_validation_samples(self) -> None:
         if self._fixed_set is not None:

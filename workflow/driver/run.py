@@ -238,7 +238,7 @@ class Run(BaseRun):
 
     def _name_remedy(self) -> None:
         steps = self.training.steps
-        self.validator.remedy = remedy.likely_remedy(self.plan, self.validator, steps)
+        self.validator.remedy = remedy.likely_remedy(self.plan, self.validator, steps, self.losses)
         if self.validator.remedy:
             self.journal.write(remedy.EVENT, step=steps, why=self.validator.remedy)
 

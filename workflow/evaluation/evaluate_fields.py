@@ -37,6 +37,7 @@ from workflow.protocols import Transform
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin
+from workflow.scoring.rollouts import further_starts
 from workflow.scoring.scores import verdict
 from workflow.training.validation.field_comparison import warn_of_shared_scale
 from workflow.training.validation.nearest_design import NearestDesign
@@ -47,7 +48,7 @@ from workflow.windows.steps import POSITIONS
 from workflow.windows.trajectories import FURTHEST, PlacedStep, Predict, place_steps
 
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
-HORIZON = 30  # steps of a rollout
+HORIZON = 30  # steps of a rollout on other data than the validation samples
 
 
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
@@ -86,8 +87,9 @@ def evaluate_fields(
     if simulations is None:
         samples = _validation_samples(trained.validated)
         steps = list(place_steps(samples, spacing))
-        horizon = horizon or _reach(steps)
+        restarts = further_starts(steps)
     else:
+        restarts = []
         steps = _steps_of(simulations, pipeline, contracts)
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
@@ -108,7 +110,12 @@ def evaluate_fields(
         target=target,
         history=history,
         nearest=nearest,
-        horizon=horizon or HORIZON,
+        horizon=horizon or (FURTHEST if simulations is None else HORIZON),
+        steps=horizon,
+        restarts=restarts,
+        apart=simulations is None and spacing.apart,
+        model_inputs=ModelAttributes(surrogate.model).inputs or (),
+        baselines=config.validation.baselines,
         interpolate=simulations is None and spacing.unforced,
         periodic=None if POSITIONS in first.arrays else periodic,
         extremes=by_channel(trained.extremes(), contract, target) if history else None,
@@ -259,15 +266,3 @@ def _steps_of(
         spacing = sample_spacing((), pipeline.windows, pipeline.contract)
         for step in place_steps(itertools.chain(first, samples), spacing):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))
-
-
-def _reach(steps: Iterable[PlacedStep]) -> int:
-    """Return a horizon that lets rollouts reach the next of the sparse validation samples."""
-    positions: dict[Hashable, list[int]] = {}
-    for step in steps:
-        if step.scored:
-            positions.setdefault(step.trajectory, []).append(step.position)
-    gap = min(
-        (b - a for some in positions.values() for a, b in itertools.pairwise(some)), default=0
-    )
-    return min(max(HORIZON, gap + 1), FURTHEST)

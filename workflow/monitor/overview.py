@@ -124,8 +124,8 @@ class RunOverview:
             self.validation_sizes = (first, samples)
 
     def _baselines(self, event: Event) -> None:
-        is_vrmse = str(event.get("metric")).startswith("VRMSE")
-        self.vrmse = number(event.get("value")) if is_vrmse else None
+        if str(event.get("metric")).startswith("VRMSE"):  # other scores have their own events
+            self.vrmse = number(event.get("value"))
 
     def _terms(self, event: Event) -> None:
         for term, value in numbers(event.get("terms")).items():

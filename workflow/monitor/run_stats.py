@@ -445,7 +445,7 @@ class RunStats:
             return
         errors = {n: e for n, e in numbers(event.get("baselines")).items() if not math.isnan(e)}
         weak = weak_phases(event)
-        self.beaten[metric] = bool(weak or better_baselines(value, errors))
+        self.beaten[metric] = bool(weak or better_baselines(value, errors, metric))
         overall = verdict(metric, value, errors, number(event.get("floor")))
         self.baselines[metric] = " ".join([overall, *weak])[:-1]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 import numpy as np
@@ -13,6 +13,8 @@ from workflow.types import Array
 
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
 DOUBLE_ROUNDING = 2.0**-44
+ROUNDINGS = 32  # the least spread to divide by, in units of rounding
+FLOOR = 0.01
 SAME_DRAW = 1e-5  # of the target's standard deviation, for kernels whose rounding varies
 ENSEMBLE_COLUMNS = ("crps", "spread", "mean_error")
 LEVEL_CONTRAST = 10.0  # a field's spread over that of a quiet level, from which it hides that level
@@ -38,6 +40,9 @@ class TrueField:
 
     A vector counts as one channel. Cells in which the truth is NaN are left out. A score is NaN
     where the truth is uniform, and infinite where the prediction is not finite.
+
+    Attributes:
+        own_spread: That of each channel and level, without any floor.
     """
 
     def __init__(self, truth: Array, cells: Cells = EQUAL_CELLS) -> None:
@@ -54,7 +59,13 @@ class TrueField:
         self._centre = self._mean(self._rows)[:, None]
         self._spread = self._rms(self._rows - self._centre)
         rounding = DOUBLE_ROUNDING if truth.dtype == np.float64 else ROUNDING
-        self._spread[self._spread <= rounding * np.abs(self._centre[:, 0])] = np.nan
+        self._rounding = rounding * np.abs(self._centre[:, 0])
+        self._spread[self._spread <= self._rounding] = np.nan
+        self.own_spread = self._spread
+
+    def raise_spread_to(self, floor: Array) -> None:
+        """Divide by at least this, and by more than rounding can cause. Uniform stays undefined."""
+        self._spread = np.maximum(self.own_spread, np.fmax(floor, ROUNDINGS * self._rounding))
 
     def vrmse(self, prediction: Array) -> Array:
         """Return the RMS error."""
@@ -99,6 +110,28 @@ class TrueField:
         defined = ~np.isnan(ratios)
         counts = defined.sum(axis=1)
         return np.asarray(ratios.sum(axis=1, where=defined) / np.where(counts, counts, np.nan))
+
+
+class SpreadFloors:
+    """Keeps frames that have lost their structure from deciding a mean score.
+
+    A frame's spread counts as at least `FLOOR` of the largest that its trajectory has had so far.
+    """
+
+    def __init__(self) -> None:
+        self._largest: dict[Hashable, Array] = {}
+
+    def true_field(
+        self, trajectory: Hashable, truth: Array, cells: Cells, *, start: Array | None = None
+    ) -> TrueField:
+        """Return the scorer of a trajectory's next frame. `start` is the frame before its first."""
+        field = TrueField(truth, cells)
+        largest = self._largest.get(trajectory)
+        if largest is None or largest.shape != field.own_spread.shape:
+            largest = field.own_spread if start is None else TrueField(start, cells).own_spread
+        largest = self._largest[trajectory] = np.fmax(largest, field.own_spread)
+        field.raise_spread_to(FLOOR * largest)
+        return field
 
 
 class FieldScore(NamedTuple):

@@ -1,194 +1,244 @@
-"""For how many steps a rollout beats persistence, and whether it stays in the data's range."""
+"""What a model's rollouts have shown: how long they are accurate, and whether they fail."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from itertools import accumulate, takewhile
 from typing import Any, NamedTuple
 
-import numpy as np
+from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE
 
-from workflow.types import Array
-from workflow.windows.trajectories import SampleRollout
-
-VERSION = 1
+VERSION = 2
+SINCE_VERSION_2 = ("accurate_steps", "compared_steps", "compared", "tried", "wrong_sign")
+ACCURATE = 0.1  # VRMSE
 # When a wave returns to its start, persistence is briefly exact. So its error counts as at least
 # this share of its largest earlier one.
 RETURNED = 0.25
-TIE = 0.999  # of persistence's error; an untrained model differs from it only by rounding
+# Any forecast of a chaotic flow ends as another state of it, whose VRMSE is about sqrt(2). That is
+# no loss if it was accurate for several times as long as persistence takes to fail.
+OTHER_STATE = 1.8
+PERSISTENCE_FAILS = 0.5
+LONG_AFTER = 5
 
 
 class HorizonErrors(NamedTuple):
-    """The VRMSE after a number of steps."""
+    """The VRMSE after a number of steps. That of the field's mean is 1, unless it hardly varies."""
 
     steps: int
     model: float
     persistence: float
+    mean: float = 1.0
+
+    @property
+    def baseline(self) -> str:
+        """The better one."""
+        return "persistence" if self.persistence <= self.mean else "the field's mean"
 
     def __str__(self) -> str:
-        return f"VRMSE {self.model:.3g} against {self.persistence:.3g}"
+        return f"VRMSE {self.model:.3g} against {min(self.persistence, self.mean):.3g}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class RolloutVerdict:
-    """The entry "rollout" of summary.json.
+    """The entry "rollout" of summary.json; see docs/scores.md. Steps are scored ones.
 
     Attributes:
-        beats: The last scored step up to which the model always beats persistence, if any.
-        loses: The first scored step at which it does not, if any.
-        recovers: The last scored step, if the model beats persistence again there.
-        steps_in_range: The steps for which all rollouts are known to stay in the data's range.
+        accurate_steps: The last step up to which the VRMSE stays under `ACCURATE`.
+        compared_steps: The last step at which there was data.
+        beats: The last step before `loses` at which the model beats the better baseline, if any.
+        loses: The first step of a loss that the other steps do not make up for, if any.
+        recovers: The last step, if the model wins again there.
+        compared: The number of rollouts that were compared with the data.
+        tried: The number of rollouts whose range was watched.
+        steps_in_range: The steps for which they are known to stay in the data's range.
         leaves_range: Whether one of them leaves it in the next step.
+        wrong_sign: Whether a field becomes negative that never is in the data.
         notes: Sentences on what limits these results.
+        version: In version 1, the only baseline was persistence, and any loss counted.
     """
 
+    accurate_steps: int = 0
+    compared_steps: int = 0
     beats: HorizonErrors | None = None
     loses: HorizonErrors | None = None
     recovers: HorizonErrors | None = None
+    compared: int = 0
+    tried: int = 0
     steps_in_range: int = 0
     leaves_range: bool = False
+    wrong_sign: bool = False
     notes: tuple[str, ...] = ()
+    version: int = VERSION
 
     @classmethod
-    def of_errors(cls, errors: list[HorizonErrors]) -> RolloutVerdict:
-        """Compare with persistence, wherever the errors are defined."""
-        verdict = cls()
-        largest = 0.0
+    def of_errors(cls, errors: Iterable[HorizonErrors]) -> RolloutVerdict:
+        """Compare with the better baseline, wherever the errors are defined."""
         defined = sorted(one for one in errors if not math.isnan(one.persistence))
-        for one in defined:
-            largest = max(largest, one.persistence)
-            if not one.model < TIE * max(one.persistence, RETURNED * largest):
-                last = defined[-1]
-                recovers = last if last.model < TIE * last.persistence else None
-                return replace(verdict, loses=one, recovers=recovers)
-            verdict = cls(beats=one)
-        return verdict
+        if not defined:
+            return cls()
+        won, lost = _won_and_lost(defined)
+        accurate = [*takewhile(lambda one: one.model < ACCURATE, defined)]
+        accurate_steps = accurate[-1].steps if accurate else 0
+        counted, notes = _counted_losses(defined, won, lost, accurate_steps)
+        loses = counted[0] if counted else None
+        earlier = [one for one in won if loses is None or one.steps < loses.steps]
+        return cls(
+            accurate_steps=accurate_steps,
+            compared_steps=defined[-1].steps,
+            beats=earlier[-1] if earlier else None,
+            loses=loses,
+            recovers=defined[-1] if loses and defined[-1] in won else None,
+            notes=notes,
+        )
 
     @property
     def useful_steps(self) -> int | None:
-        """The steps for which the model beats persistence, or None if no error is defined."""
+        """The steps for which the model beats its baselines, or None if no error is defined."""
         if self.beats is not None:
             return self.beats.steps
-        return None if self.loses is None else 0
+        return None if self.loses is None and not self.compared_steps else 0
 
     @property
     def fails(self) -> bool:
-        return self.loses is not None or self.leaves_range
+        return self.loses is not None or self.leaves_range or self.wrong_sign
 
     def sentences(self) -> list[str]:
         """State the verdict."""
-        return [
-            *filter(None, [self._of_errors(), self._of_recovery(), self._of_range()]),
-            *self.notes,
-        ]
+        own = [self._of_accuracy(), self._of_baselines(), self._of_recovery(), self._of_range()]
+        return [*filter(None, own), *self.notes]
 
-    def _of_errors(self) -> str:
+    def _of_accuracy(self) -> str:
+        if not self.compared_steps:
+            return ""
+        limit = "a tenth of the field's spread"
+        rollouts = _counted(self.compared, "rollout")
+        evidence = f"{rollouts} of up to {_counted(self.compared_steps, 'step')} compared"
+        if not self.accurate_steps:
+            return f"The error is above {limit} from the first step ({evidence})."
+        steps = _counted(self.accurate_steps, "step")
+        return f"The error stays under {limit} for {steps} ({evidence})."
+
+    def _of_baselines(self) -> str:
         beats, loses = self.beats, self.loses
+        if beats is None and loses is None:
+            return "The model only ties with its better baseline." if self.compared_steps else ""
         if beats is None:
-            return f"The model LOSES to persistence from the first step ({loses})." if loses else ""
-        text = f"The model beats persistence for {_steps(beats.steps)} ({beats})"
-        if loses is None:
-            return f"{text}, as far as it was compared."
-        return f"{text}, and LOSES to it at step {loses.steps} ({loses})."
+            assert loses is not None
+            when = "the first step" if loses.steps == 1 else f"step {loses.steps}"
+            return f"The model LOSES to {loses.baseline} from {when} ({loses})."
+        text = f"The model beats persistence for {_counted(beats.steps, 'step')}"
+        text += f", and the mean too ({beats})" if self.version > 1 else f" ({beats})"
+        if loses is not None:
+            return f"{text}. It LOSES to {loses.baseline} at step {loses.steps} ({loses})."
+        if beats.steps < self.compared_steps:
+            return f"{text}, and no longer after that."
+        return f"{text}, as far as it was compared."
 
     def _of_recovery(self) -> str:
         last = self.recovers
-        return f"At step {last.steps} it beats persistence ({last})." if last else ""
+        return f"At step {last.steps} it beats {last.baseline} ({last})." if last else ""
 
     def _of_range(self) -> str:
         if self.leaves_range:
-            return f"A rollout DIVERGES from the data's range at step {self.steps_in_range + 1}."
+            tried = f" ({self.tried} tried)" if self.tried else ""
+            step = self.steps_in_range + 1
+            return f"A rollout DIVERGES from the data's range at step {step}{tried}."
         if not self.steps_in_range:
             return ""
-        return f"Rollouts stay in the data's range for the {_steps(self.steps_in_range)} tried."
+        subject = {0: "Rollouts stay", 1: "1 rollout stays"}.get(self.tried)
+        subject = subject or f"All {self.tried} rollouts stay"
+        steps = _counted(self.steps_in_range, "step")
+        return f"{subject} in or near the data's range for the {steps} tried."
 
     def to_stored(self) -> dict[str, Any]:
         """Return the JSON values."""
-        return asdict(self) | {
-            "version": VERSION,
-            "beats": self.beats and self.beats._asdict(),
-            "loses": self.loses and self.loses._asdict(),
-            "recovers": self.recovers and self.recovers._asdict(),
-            "notes": [*self.notes],
-        }
+        stored: dict[str, Any] = asdict(self) | {"notes": [*self.notes]}
+        for name in ("beats", "loses", "recovers"):
+            stored[name] = stored[name] and stored[name]._asdict()
+            if stored[name] and self.version == 1:
+                del stored[name]["mean"]
+        if self.version == 1:
+            return {name: value for name, value in stored.items() if name not in SINCE_VERSION_2}
+        return stored
 
     @classmethod
     def from_stored(cls, stored: Any) -> RolloutVerdict | None:
         """Invert `to_stored`. Return None for anything else."""
         try:
-            if stored["version"] != VERSION:
+            if stored["version"] not in (1, VERSION):
                 return None
             return cls(
+                accurate_steps=int(stored.get("accurate_steps", 0)),
+                compared_steps=int(stored.get("compared_steps", 0)),
                 beats=_stored_errors(stored["beats"]),
                 loses=_stored_errors(stored["loses"]),
                 recovers=_stored_errors(stored["recovers"]),
+                compared=int(stored.get("compared", 0)),
+                tried=int(stored.get("tried", 0)),
                 steps_in_range=int(stored["steps_in_range"]),
                 leaves_range=bool(stored["leaves_range"]),
+                wrong_sign=bool(stored.get("wrong_sign")),
                 notes=tuple(map(str, stored["notes"])),
+                version=int(stored["version"]),
             )
-        except (LookupError, TypeError, ValueError, OverflowError):
+        except (AttributeError, LookupError, TypeError, ValueError, OverflowError):
             return None
+
+
+def _won_and_lost(
+    errors: Sequence[HorizonErrors],
+) -> tuple[list[HorizonErrors], list[HorizonErrors]]:
+    """Return the steps that are no ties."""
+    won, lost = [], []
+    largest = accumulate((one.persistence for one in errors), max)
+    for one, so_far in zip(errors, largest, strict=True):
+        bar = min(max(one.persistence, RETURNED * so_far), one.mean)
+        if TIE * one.model < bar:
+            won.append(one)
+        elif one.model > max(TIE * bar, NEGLIGIBLE_VRMSE):
+            lost.append(one)
+    return won, lost
+
+
+def _counted_losses(
+    errors: Sequence[HorizonErrors],
+    won: Sequence[HorizonErrors],
+    lost: Sequence[HorizonErrors],
+    accurate_steps: int,
+) -> tuple[Sequence[HorizonErrors], tuple[str, ...]]:
+    """Return the losses that count over the whole horizon, and a note on the others."""
+    if not (won and lost):
+        return lost, ()
+    failed_at = next((e.steps for e in errors if e.persistence > PERSISTENCE_FAILS), math.inf)
+    is_other_state = all(e.steps > accurate_steps and e.model < OTHER_STATE for e in lost)
+    if is_other_state and accurate_steps >= LONG_AFTER * failed_at:
+        return (), (
+            f"From step {lost[0].steps} on it is worse than {lost[0].baseline}, long after "
+            "persistence has failed. In a chaotic flow, every model ends so.",
+        )
+    if len(won) <= len(lost):
+        return lost, ()
+    passing = [
+        one
+        for one in lost
+        if one.steps < won[0].steps or (one.steps < won[-1].steps and one.model < one.mean)
+    ]
+    counted = [one for one in lost if one not in passing]
+    if not passing:
+        return counted, ()
+    steps = _counted(len(passing), "step")
+    return counted, (f"It trails at {steps}, first at step {passing[0].steps} ({passing[0]}).",)
 
 
 def _stored_errors(stored: Mapping[str, Any] | None) -> HorizonErrors | None:
     if stored is None:
         return None
     model = math.inf if stored["model"] is None else float(stored["model"])
-    return HorizonErrors(int(stored["steps"]), model, float(stored["persistence"]))
+    mean = float(stored.get("mean", math.inf))
+    return HorizonErrors(int(stored["steps"]), model, float(stored["persistence"]), mean)
 
 
-def _steps(count: int) -> str:
-    return "1 step" if count == 1 else f"{count} steps"
-
-
-class RangeWatch:
-    """Finds the first step at which a prediction is outside the data's range, widened by its width.
-
-    The data may arrive after the predictions. A channel that is constant in it has no range.
-
-    Args:
-        known: The lowest and highest values of further data, (2, channels).
-    """
-
-    def __init__(self, known: Array | None = None) -> None:
-        self._data = known
-        self._predicted: dict[int, Array] = {}  # by step, over all rollouts
-
-    def add_data(self, field: Array) -> None:
-        """Take a true field (channels, *grid)."""
-        self._data = _spanning(_extremes(field), self._data)
-
-    def add_prediction(self, running: SampleRollout) -> None:
-        """Take the latest step of a rollout. Only the cells that were valid at its start count."""
-        step = running.rollout.steps
-        for field, start in zip(running.prediction, running.rollout.start, strict=True):
-            counted = np.where(np.isnan(start), np.nan, np.where(np.isnan(field), np.inf, field))
-            self._predicted[step] = _spanning(_extremes(counted), self._predicted.get(step))
-
-    def is_outside(self, step: int) -> bool:
-        """Judge the predictions of one step by the data so far."""
-        assert self._data is not None
-        low, high = self._data
-        lowest, highest = self._predicted[step]
-        width = np.where(high > low, high - low, np.inf)
-        is_beyond = (lowest < low - width) | (highest > high + width)
-        return bool(is_beyond.any() or np.isinf([lowest, highest]).any())
-
-    def judged(self, verdict: RolloutVerdict) -> RolloutVerdict:
-        """Return a verdict with the result."""
-        first = next(filter(self.is_outside, sorted(self._predicted)), None)
-        if first is None:
-            return replace(verdict, steps_in_range=len(self._predicted))
-        return replace(verdict, steps_in_range=first - 1, leaves_range=True)
-
-
-def _extremes(field: Array) -> Array:
-    rows = field.reshape(len(field), -1)
-    return np.array([np.fmin.reduce(rows, axis=1), np.fmax.reduce(rows, axis=1)], np.float64)
-
-
-def _spanning(extremes: Array, others: Array | None) -> Array:
-    if others is None or others.shape != extremes.shape:
-        return extremes
-    return np.array([np.fmin(extremes[0], others[0]), np.fmax(extremes[1], others[1])])
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count} {noun}s"

@@ -11,6 +11,8 @@ import numpy as np
 
 from workflow.types import Array
 
+TIE = 1.05  # errors within this factor of each other are equal
+NEGLIGIBLE_VRMSE = 1e-3  # loses to nothing, not even to the persistence of a steady state
 EVALUATION_SAMPLES = 32  # that a learner gathers at once, which bounds its memory
 LEVELS = 1024  # of a quantile function
 BOX_MEAN = "box mean"  # names of the baselines that `gaussian_quantiles` computes
@@ -100,21 +102,23 @@ def nearest(candidates: Array, query: Array, *, excluded: int | None = None) -> 
     return int(distances.argmin())
 
 
-def better_baselines(value: float, baselines: Mapping[str, float]) -> list[str]:
+def better_baselines(value: float, baselines: Mapping[str, float], metric: str = "") -> list[str]:
     """Return the baselines that a model loses to. A tie is no loss, but an error of NaN is."""
-    return [name for name, error in baselines.items() if error < value or np.isnan(value)]
+    if metric.startswith("VRMSE") and value < NEGLIGIBLE_VRMSE:
+        return []
+    return [name for name, error in baselines.items() if TIE * error < value or np.isnan(value)]
 
 
 def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: float | None) -> str:
     """State a model's error beside those of its baselines, and by how much it wins or loses."""
     shown = {"model": value, **baselines, **({} if floor is None else {"sampling floor": floor})}
     text = f"{metric}: " + ", ".join(f"{name} {error:.3g}" for name, error in shown.items())
-    better = better_baselines(value, baselines)
+    better = better_baselines(value, baselines, metric)
     if not baselines:
         return f"{text}."
     best = min(baselines, key=baselines.__getitem__)
     outcome = f"The model LOSES to: {', '.join(better)}." if better else "The model wins."
-    if value == baselines[best]:
+    if not better and TIE * value >= baselines[best]:
         return f"{text}. The model ties with {best}."
     if not (baselines[best] > 0 and math.isfinite(value)):
         return f"{text}. {outcome}"

@@ -126,7 +126,7 @@ def test_the_model_beats_persistence_on_validation_samples_and_unseen_data(capsy
     train("limits.steps_after_end=60")
     write("unseen.bp5", seed=1)
     own, unseen = scores("run"), scores("run", "--on", "unseen.bp5", "--plot", out="unseen")
-    assert [*own["steps"]] == ["1", "7", "13", "19", "25"]
+    assert [*own["steps"]] == [*map(str, range(1, 44, 6))]
     assert unseen["steps"]["10"]["persistence"] == 0  # once around the grid
     assert unseen["one_step"]["samples"] == 47
     for found in (own, unseen):

@@ -76,6 +76,8 @@ commands = set()
 
 def observe(folder, plan):
     def note():
+        if ray._private.worker.print_to_stdstream is not printer:
+            commands.add("another_printer")
         with suppress(psutil.Error):
             commands.update(" ".join(child.cmdline()) for child in psutil.Process().children())
     return nullcontext(note)
@@ -83,7 +85,8 @@ def observe(folder, plan):
 _, summary = launch("small.yaml", "limits.max_steps=5", out="run", inline=False, observer=observe)
 assert summary["training_steps"] == 5
 changes = {word for word in ("fork_server_main", "launcher.py") if word in " ".join(commands)}
-changes |= {"printer"} if ray._private.worker.print_to_stdstream is not printer else set()
+changes |= {"printer"} if "another_printer" in commands else set()
+assert ray._private.worker.print_to_stdstream is printer
 print(sorted(changes))
 """
 CONTROL = """

@@ -58,7 +58,10 @@ def scaled_mse(prediction, truth):
 
 
 def vrmse(prediction, truth):
-    return np.mean(np.sqrt(np.square(prediction - truth).mean(axis=2)) / truth.std(axis=2))
+    """The samples are in the order of their outputs."""
+    spread = truth.std(axis=2)
+    spread = np.maximum(spread, 0.01 * np.maximum.accumulate(spread))
+    return np.mean(np.sqrt(np.square(prediction - truth).mean(axis=2)) / spread)
 
 
 def exported(place):

@@ -32,7 +32,7 @@ def test_persistence_needs_a_target_that_is_a_later_state_of_an_input():
     mapping = [PAIRS[1], {**PAIRS[2], "records": ["y"]}]
     network = {"use": identity}
     summary = run(config(source, *mapping, network=network))
-    assert summary["baselines"]["baselines"] == {"mean": pytest.approx(1)}
+    assert {*summary["baselines"]["baselines"]} == {"input", "mean"}
     summary = run(config(source, {**NEXT, "records": ["x"]}, network=network), out="next")
     x = outputs[0]["x"]
     expected = np.sqrt(np.square(np.roll(x, 1) - x).mean()) / x.std()

@@ -77,7 +77,7 @@ def test_every_display_has_the_verdict_that_numpy_gives(tmp_path, capsys, caplog
     settings = config(network={"use": f"{__name__}:Sharpening"})
     run = billow.run(settings, out=tmp_path / "run", inline=True)
     truth, predicted, model, persistence = own_rollout(run)
-    useful = int((model >= persistence).argmax())
+    useful = int((model >= np.minimum(persistence, 1)).argmax())
     beyond = np.abs(predicted - (truth.max() + truth.min()) / 2) > 1.5 * np.ptp(truth)
     in_range = int(beyond.any((1, 2)).argmax())
     assert caplog.text.count("far outside the training data") == 1
@@ -99,7 +99,8 @@ def test_the_verdict_is_on_the_weights_that_are_exported(tmp_path):
     run = train(tmp_path, climbing, "validation.keep_best=true", "learners.checkpoint_every=5")
     assert run.summary["best"]["step"] < run.summary["training_steps"]
     model = own_rollout(run)[2]
-    assert run.summary["rollout"]["loses"]["model"] == pytest.approx(model[0], rel=1e-4)
+    loss = run.summary["rollout"]["loses"]
+    assert loss["model"] == pytest.approx(model[loss["steps"] - 1], rel=1e-4)
     assert "learners.optimizer.lr=0.0002" in run.summary["remedy"]
 
 

@@ -215,7 +215,7 @@ def test_a_plug_in_is_ranked_by_its_predictions_when_its_units_move(capsys):
     assert summary["loss_last"] < summary["best"]["loss"]  # which would have misled
     assert "other units" in dict(read_overview(Path("run")).overview.changes).values()
     print_summary(summary, Path("run"))
-    assert "the normalisation moved" in capsys.readouterr().out
+    assert "its scale followed the data" in capsys.readouterr().out
 
 
 @pytest.mark.medium

@@ -67,7 +67,7 @@ def test_persistence_is_not_helped_by_the_normalisation_of_the_input():
     assert result.value == pytest.approx(0.5 * field.std() * unit)
     assert result.beaten_by == ["persistence"]
     other = compare(model, input=field + 0.1, target=field)
-    assert list(other.apply(dict).baselines) == ["mean"]
+    assert list(other.apply(dict).baselines) == ["input", "mean"]
 
 
 def test_single_numbers_get_their_error_in_physical_units():

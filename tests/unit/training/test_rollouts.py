@@ -1,7 +1,7 @@
 """Rollouts of a field that grows by 1 per step, with a model that adds another number."""
 
-import itertools
 import math
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -10,6 +10,7 @@ import pytest
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.drift_and_power import DriftAndPower
 from workflow.scoring.rollout_verdict import HorizonErrors, RolloutVerdict
+from workflow.scoring.rollouts import OF_FORCING, OUT_OF_TIME
 from workflow.training.validation import rollouts
 from workflow.training.validation.previews import FieldPreview
 from workflow.training.validation.rollout_monitor import RolloutMonitor
@@ -40,12 +41,16 @@ def roll_out(samples, predict, *, history=1, within_s=math.inf, tolerance=0.01, 
     preview = FieldPreview(
         "s", samples[0].arrays, Normalisation(None, {}), history, {"target": "u"}
     )
-    request = monitor.request(samples, preview, CellWeights(), rollouts.TimeLimit(within_s))
+    request = monitor.request(samples, preview, CellWeights(), within_s)
     return request.apply(lambda arrays: {"target": predict(arrays["input"])})
 
 
 def adding(number):
     return lambda inputs: np.nan_to_num(inputs[:, -2:-1]) + number
+
+
+def verdict_of(*arguments, **options):
+    return roll_out(*arguments, **options).findings.verdict
 
 
 @pytest.mark.parametrize("hole", [False, True])
@@ -60,9 +65,10 @@ def test_the_error_accumulates_within_and_between_samples(history, hole):
 
     samples = [sample(end, history=history, steps=2, field=field) for end in (2, 3, 9)]
     result = roll_out(samples, predict, history=history, unforced=True)
-    expected = [(n, 0.25 * n / np.nanstd(field), n / np.nanstd(field)) for n in (1, 2, 3, 8, 9)]
-    np.testing.assert_allclose(result.errors, expected, rtol=1e-5)
-    assert times[:11] == pytest.approx([*range(1, 10), 9, 9])
+    expected = [(n, 0.25 * n / np.nanstd(field), n / np.nanstd(field), 1) for n in (1, 2, 3, 8, 9)]
+    np.testing.assert_allclose(result.findings.errors, expected, rtol=1e-5)
+    assert times == pytest.approx([*range(1, 10)])  # no later time is invented
+    assert OF_FORCING in result.findings.verdict.notes
     assert result.pictures.events[0]["label"] == "rollout of 9 steps, member 0, time 9"
 
 
@@ -71,61 +77,83 @@ def test_the_error_accumulates_within_and_between_samples(history, hole):
 )
 def test_a_rollout_crosses_neither_unknown_forcing_nor_patches(spacing, steps):
     samples = [sample(end, steps=2) for end in (2, 3, 9)]
-    assert roll_out(samples, adding(1), **spacing).verdict.useful_steps == steps
+    assert verdict_of(samples, adding(1), **spacing).useful_steps == steps
+
+
+def steady(count):
+    """Return samples of a field that stays between 0 and 1, without a given channel."""
+    arrays = {"input": FIELD, "target": FIELD}
+    return [replace(sample(end), arrays=arrays) for end in range(1, count + 1)]
 
 
 def test_the_range_is_watched_beyond_the_data():
-    samples = [sample(end) for end in range(1, 10)]  # from 0 to 10, so 20 is the bound
-    verdict = roll_out(samples, adding(0.9)).verdict
-    assert (verdict.useful_steps, verdict.steps_in_range, verdict.leaves_range) == (9, 21, True)
-    verdict = roll_out(samples, adding(0.1)).verdict
-    assert (verdict.steps_in_range, verdict.fails) == (100, False)
+    verdict = verdict_of(steady(9), lambda inputs: inputs + 0.03)  # 2 is the bound
+    assert (verdict.compared_steps, verdict.steps_in_range, verdict.leaves_range) == (9, 33, True)
+    verdict = verdict_of(steady(9), lambda inputs: inputs)
+    assert (verdict.tried, verdict.steps_in_range, verdict.fails) == (10, 100, False)
+
+
+def test_a_field_that_becomes_negative_is_reported():
+    verdict = verdict_of(steady(9), lambda inputs: np.maximum(inputs - 0.1, -0.2))
+    assert (verdict.wrong_sign, verdict.leaves_range) == (True, False)
+    assert "From step 1 on, channel 0 becomes NEGATIVE, down to -20 %" in verdict.notes[0]
 
 
 @pytest.mark.parametrize("outputs", [[1, np.nan], [1]], ids=["not finite", "raises"])
 def test_a_diverged_rollout_stays_infinite(outputs):
     left = [*outputs]
-    result = roll_out([sample(4, steps=4)], lambda inputs: adding(left.pop(0))(inputs))
-    assert [errors.model for errors in result.errors] == [0, math.inf, math.inf, math.inf]
-    assert (result.verdict.loses.steps, result.verdict.steps_in_range) == (2, 1)
+    found = roll_out([sample(4, steps=4)], lambda inputs: adding(left.pop(0))(inputs)).findings
+    assert [errors.model for errors in found.errors] == [0, math.inf, math.inf, math.inf]
+    assert (found.verdict.loses.steps, found.verdict.steps_in_range) == (2, 1)
 
 
 def test_the_time_limit_ends_a_rollout_and_is_named(monkeypatch):
-    monkeypatch.setattr(rollouts, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-    verdict = roll_out([sample(end) for end in range(1, 50)], adding(1), within_s=10).verdict
-    assert (verdict.useful_steps, verdict.notes) == (10, (rollouts.OUT_OF_TIME,))
+    clock = SimpleNamespace(now=0)
+
+    def predict(inputs):
+        clock.now += 1
+        return adding(1)(inputs)
+
+    monkeypatch.setattr(rollouts, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    verdict = verdict_of([sample(end) for end in range(1, 50)], predict, within_s=15)
+    assert verdict.compared_steps == 10
+    assert OUT_OF_TIME in verdict.notes
 
 
 def test_a_model_that_is_persistence_but_for_rounding_does_not_beat_it():
-    verdict = roll_out([sample(4, steps=4)], adding(1e-6)).verdict
+    verdict = verdict_of([sample(4, steps=4)], adding(1e-6))
     assert (verdict.useful_steps, verdict.recovers) == (0, None)
 
 
 def test_a_sample_may_be_longer_than_any_other_rollout(monkeypatch):
     monkeypatch.setattr(rollouts, "FURTHEST", 3)
-    assert roll_out([sample(5, steps=5)], adding(1)).verdict.useful_steps == 5
+    assert verdict_of([sample(5, steps=5)], adding(1)).useful_steps == 5
 
 
 def test_an_output_of_another_shape_has_no_rollout():
     result = roll_out([sample(1)], lambda inputs: inputs)
-    assert result.verdict is None
+    assert result.findings is None
     assert "cannot compare shape" in result.pictures.problem
 
 
 @pytest.mark.parametrize(
-    ("model", "useful"), [([0.1] * 4, 4), ([0.1, 3, 0, 0], 1), ([1, 2, 0, 1], 0), ([0.6] * 4, 2)]
+    ("model", "persistence", "accurate", "useful", "loses"),
+    [
+        pytest.param([0.05] * 4, [1, 2, 0, 1], 4, 4, None, id="a wave returns"),
+        pytest.param([0.1, 3, 0, 0], [1, 2, 0, 1], 0, 1, 2, id="a gross error in between"),
+        pytest.param([0.02, 0.05, 0.1], [0.01, 0.5, 1], 2, 3, None, id="a quiet start"),
+        pytest.param([0.0507, 0.06, 0.07], [0.05, 0.2, 0.4], 3, 3, None, id="a tie at first"),
+        pytest.param([0.5, 1.18], [0.9, 1.34], 0, 1, 2, id="worse than the mean"),
+        pytest.param([0.2, 0.3, 0.31], [0.1, 0.2, 0.4], 0, 0, 1, id="mostly worse"),
+        pytest.param([1e-6, 1e-6], [1e-8, 1e-8], 2, 0, None, id="a steady state"),
+        pytest.param([0.01] * 5 + [1.4], [0.8] + [1.4] * 5, 5, 5, None, id="chaos"),
+        pytest.param([0.01] * 5 + [9], [0.8] + [1.4] * 5, 5, 5, 6, id="chaos, then a blow-up"),
+    ],
 )
-def test_only_an_accurate_model_outlasts_a_wave_that_returns(model, useful):
-    errors = [*map(HorizonErrors, range(1, 5), model, [1, 2, 0, 1])]
-    assert RolloutVerdict.of_errors(errors).useful_steps == useful
-
-
-def test_a_loss_at_a_quiet_start_does_not_hide_a_later_gain():
-    verdict = RolloutVerdict.of_errors([HorizonErrors(1, 0.02, 0.01), HorizonErrors(9, 0.1, 1)])
-    assert verdict.sentences() == [
-        "The model LOSES to persistence from the first step (VRMSE 0.02 against 0.01).",
-        "At step 9 it beats persistence (VRMSE 0.1 against 1).",
-    ]
+def test_the_whole_horizon_is_judged(model, persistence, accurate, useful, loses):
+    verdict = RolloutVerdict.of_errors(map(HorizonErrors, range(1, 99), model, persistence))
+    assert (verdict.accurate_steps, verdict.useful_steps) == (accurate, useful)
+    assert (verdict.loses and verdict.loses.steps) == loses
 
 
 @pytest.mark.parametrize("periodic", [True, False])

@@ -74,6 +74,7 @@ from workflow.protocols import (
     Transform,
     Weighing,
 )
+from workflow.scoring.estimates import check_named
 from workflow.state.plugin_code import describe_code
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
@@ -308,6 +309,7 @@ def _plan(config: Config) -> Plan:
         normaliser.check(chains.output_shapes(chain))
     _check_training(config, schema)
     _check_arrays(model, chain)
+    check_named(config.validation.baselines, chains.output_shapes(chain), model)
     check_rollouts(config, model, normaliser, chain)
     sampler = build_sampler(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")

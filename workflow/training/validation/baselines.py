@@ -63,6 +63,7 @@ def make_comparison(
     weights: CellWeights | None = None,
     complete: bool = False,
     spans: TimeSpans | None = None,
+    named: Sequence[str] = (),
 ) -> Comparison | None:
     """Return the comparison that suits a model, if any. This reads no array's values.
 
@@ -75,6 +76,7 @@ def make_comparison(
         weights: How the cells of a field count.
         complete: Score all samples, and not just a few.
         spans: The times of their simulations.
+        named: Arrays that are baselines of a field.
     """
     attributes = ModelAttributes(model)
     cloud = attributes.declared_cloud
@@ -102,7 +104,8 @@ def make_comparison(
     frames = frames if target == TARGET else 0
     origins = [*map(member_scores.Origin.of, chosen)]
     phases = [*map(spans.phase_of, chosen)] if spans else []
-    return Regression(*common, target, frames, boxes, weights or CellWeights(), origins, phases)
+    weights = weights or CellWeights()
+    return Regression(*common, target, frames, boxes, weights, origins, phases, named)
 
 
 def _choose(
@@ -130,7 +133,7 @@ class BaselineMonitor:
         model: The model plug-in.
         learner: The learner class.
         journal: Receives the scores.
-        frames: See `make_comparison`.
+        frames, named: See `make_comparison`.
 
     Attributes:
         latest, others: The fields of the last `BaselineScores`, for the summary.
@@ -140,7 +143,15 @@ class BaselineMonitor:
         mirrors: Give that data its mirror images.
     """
 
-    def __init__(self, model: object, learner: object, journal: Journal, frames: int = 0) -> None:
+    def __init__(
+        self,
+        model: object,
+        learner: object,
+        journal: Journal,
+        frames: int = 0,
+        named: Sequence[str] = (),
+    ) -> None:
+        self._named = named
         self._model = model
         self._learner = learner
         self._journal = journal
@@ -175,6 +186,7 @@ class BaselineMonitor:
             weights=self.weights(),
             complete=complete,
             spans=self.spans,
+            named=self._named,
         )
         if comparison is None or not self._supported[comparison.method]:
             return None

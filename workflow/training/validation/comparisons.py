@@ -51,7 +51,9 @@ class BaselineScores:
     def including(self, baselines: Mapping[str, float]) -> BaselineScores:
         """Return the scores with further baselines."""
         errors = {**self.baselines, **baselines}
-        return replace(self, baselines=errors, beaten_by=better_baselines(self.value, errors))
+        return replace(
+            self, baselines=errors, beaten_by=better_baselines(self.value, errors, self.metric)
+        )
 
 
 def scores_of(
@@ -70,7 +72,7 @@ def scores_of(
         value=value,
         baselines=baselines,
         floor=floor,
-        beaten_by=better_baselines(value, baselines),
+        beaten_by=better_baselines(value, baselines, metric),
         samples=samples,
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,7 +16,14 @@ from workflow.abilities import ragged
 from workflow.abilities.context_arrays import without_context
 from workflow.arrays.stored import fetched
 from workflow.scoring.cell_weights import CellWeights
-from workflow.scoring.field_scores import FIELD_SCORES, TrueField, draws_differ, levels_differ
+from workflow.scoring.estimates import estimates_of, is_no_estimate
+from workflow.scoring.field_scores import (
+    FIELD_SCORES,
+    SpreadFloors,
+    TrueField,
+    draws_differ,
+    levels_differ,
+)
 from workflow.scoring.member_scores import Origin, by_member
 from workflow.scoring.phases import PHASES, Phase
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
@@ -44,6 +52,7 @@ class Regression(Comparison):
         weights: How their cells count.
         origins: Those of the samples.
         phases: Those of the samples, where they are known.
+        named: Their arrays that are further baselines.
     """
 
     method = "predict"
@@ -53,6 +62,7 @@ class Regression(Comparison):
     weights: CellWeights
     origins: Sequence[Origin] = ()
     phases: Sequence[Phase | None] = ()
+    named: Sequence[str] = ()
 
     @np.errstate(all="ignore")  # a prediction may not be finite
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
@@ -66,17 +76,23 @@ class Regression(Comparison):
         found = {way: defaultdict[str, list[Array]](list) for way in ways}  # by sample and channel
         relative = next(iter(found.values()))
         uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
-        for box, (arrays, drawn) in zip(self.boxes, self._predictions(method, draws), strict=True):
-            truth = arrays[self.target]
+        floors = SpreadFloors()
+        for index, (arrays, drawn) in enumerate(self._predictions(method, draws)):
+            box, truth = self.boxes[index], arrays[self.target]
+            estimates = estimates_of(arrays, self.target, self.named, with_input=not self.frames)
             if self.weights.has_numbers:  # each is a uniform channel
                 truth, drawn = truth[:, None], drawn[..., None]
             guesses = {MODEL: drawn}
+            guesses |= {name: one.reshape(1, *truth.shape) for name, one in estimates.items()}
+            start = None
             if self.frames:
-                start = latest_frame(arrays[INPUT][None], self.frames, channels=len(truth))
-                guesses[PERSISTENCE] = start
-                truth = masked_like(start[0], truth)  # nothing is predicted where it was invalid
+                start = latest_frame(arrays[INPUT][None], self.frames, channels=len(truth))[0]
+                guesses[PERSISTENCE] = start[None]
+                truth = masked_like(start, truth)  # nothing is predicted where it was invalid
             cells = self.weights.of(box, arrays, self.target)
-            field = TrueField(truth, cells)
+            is_in_time = self.origins and (self.frames or POSITIONS not in arrays)
+            trajectory = (self.origins[index].simulation, box.index) if is_in_time else index
+            field = floors.true_field(trajectory, truth, cells, start=start)
             for name, guess in (
                 guesses | {"mean": field.spatial_mean().reshape(1, *truth.shape)}
             ).items():
@@ -86,6 +102,9 @@ class Regression(Comparison):
                 for name, guess in (guesses | {"truth": truth[None]}).items():
                     uniform[name].append(_channel_means(guess, truth))
         defined = ~np.isnan(relative[MODEL])
+        if not self._has_estimating_input(relative, defined):
+            for errors in (uniform, *found.values()):
+                errors.pop(INPUT, None)
         if not defined.any():
             return self._of_uniform_targets(uniform)
         if cells.by_level and any(map(levels_differ, truth)):
@@ -96,6 +115,11 @@ class Regression(Comparison):
             for way, each in found.items()
         ]
         return replace(results[0], members=self._by_member(relative), others=results[1:])
+
+    def _has_estimating_input(self, errors: Mapping[str, Any], defined: Array) -> bool:
+        is_complete = len(errors.get(INPUT, ())) == len(defined) and defined.any()
+        error = float(np.mean(errors[INPUT], where=defined)) if is_complete else math.inf
+        return not is_no_estimate(INPUT, error, self.named)
 
     def search(self, scores: BaselineScores) -> DesignSearch | None:
         """Return the search for the nearest designs, if these are steady ones."""

@@ -37,7 +37,7 @@ from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.training.validation.previews import FieldPreview, Pictures, Previews
 from workflow.training.validation.rollout_monitor import RolloutMonitor
-from workflow.training.validation.rollouts import RolloutResult, TimeLimit
+from workflow.training.validation.rollouts import RolloutResult
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
 from workflow.types import Array, Sample
 from workflow.utils.prefixes import under
@@ -125,7 +125,7 @@ class Validator:
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
         self.previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
-        self.baselines = BaselineMonitor(model, learner, journal, frames)
+        self.baselines = BaselineMonitor(model, learner, journal, frames, config.baselines)
         self.rollouts = RolloutMonitor(model, journal, history)
         self._rolls_out = frames > 0 and TARGET in (fields or ())
         self.remedy = ""
@@ -188,7 +188,7 @@ class Validator:
                 take = partial(self.baselines.recorder(comparison), step)
                 learners.validate(node, comparison.method, executor.keep(comparison), take=take)
         if self.previews.due():
-            preview = self._preview_request(normalisation, self.rollouts.periodic_limit())
+            preview = self._preview_request(normalisation, self.rollouts.periodic_limit_s())
             method = self.previews.method
             record = partial(self._record_preview, step)
             learners.validate(node, method, executor.keep(preview), kind="preview", take=record)
@@ -280,9 +280,9 @@ class Validator:
             can_use_best = self._rolls_out and self.baselines.takes_state(self.previews.method)
             if best is not None and (best.step == step or not can_use_best):
                 best = None
-            limit = self.rollouts.final_limit(within_s / 4)
+            limit_s = self.rollouts.final_limit_s(within_s / 4)
             preview = self._preview_request(
-                self.normalisation(best.moments if best else moments), limit
+                self.normalisation(best.moments if best else moments), limit_s, is_final=True
             )
             state = [executor.keep(best.state)] if best else []
             if learners is not None:  # it takes longer than any earlier call
@@ -316,13 +316,17 @@ class Validator:
             "units_moved": self._units > 0,
         }
 
-    def _preview_request(self, normalisation: Normalisation, limit: TimeLimit) -> Deferred:
+    def _preview_request(
+        self, normalisation: Normalisation, within_s: float, *, is_final: bool = False
+    ) -> Deferred:
         """Return the request for pictures. Those of a next-step model come with its rollouts."""
         preview = self.previews.request(self.windows, normalisation)
         if not (self._rolls_out and isinstance(preview, FieldPreview)):
             return preview
         weights = self.baselines.weights()
-        return self.rollouts.request(self.windows.samples(), preview, weights, limit)
+        return self.rollouts.request(
+            self.windows.samples(), preview, weights, within_s, is_final=is_final
+        )
 
     def _record_preview(
         self, step: int, result: Pictures | RolloutResult, best_step: int | None = None

@@ -1,0 +1,351 @@
+"""The evaluator of rollouts, for a run, its page and `billow evaluate`.
+
+It follows the data step by step, and scores each rollout wherever it meets a sample. It then rolls
+a batch of stored states out beyond the data, to see whether they stay in its range. A run gives it
+a `Clock`, and `billow evaluate` a number of steps.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from workflow.scoring.field_scores import EQUAL_CELLS, Cells, SpreadFloors, TrueField
+from workflow.scoring.range_watch import WIDEST, RangeWatch
+from workflow.scoring.rollout_verdict import ACCURATE, HorizonErrors, RolloutVerdict
+from workflow.scoring.stored_states import State, StoredStates
+from workflow.scoring.symptoms import Symptom, is_rougher, symptoms_of
+from workflow.types import Array
+from workflow.utils.tracebacks import describe_error
+from workflow.windows.rollout import Rollout, latest_frame, masked_like
+from workflow.windows.steps import INPUT
+from workflow.windows.trajectories import FURTHEST, PlacedStep, SampleRollout
+
+Arrays = Mapping[str, Array]
+# From the inputs of several samples to their outputs (samples, channels, *grid), in physical units.
+# The second argument is an output of the right shape.
+PredictMany = Callable[[Sequence[Arrays], Array], Array]
+
+BEYOND = 10  # the length of a rollout, over that of the data that it is compared with
+SHORTEST = 100  # steps, however short that data is
+COMPARED = 4  # rollouts at least, which a single simulation provides by several starts
+OUT_OF_TIME = "The time for rollouts ended before the data did; `billow evaluate` has no limit."
+OF_FORCING = "Rollouts end with the data, because their given inputs after it are unknown."
+OF_TREND = "The data still grows at its end, so its range was extended at the same rate."
+
+
+class Clock(Protocol):
+    def left_s(self) -> float:
+        """Return the time that remains for the present part of the work."""
+
+
+class _NoLimit:
+    def left_s(self) -> float:
+        return math.inf
+
+
+NO_LIMIT = _NoLimit()
+
+
+class Scored(NamedTuple):
+    """A rollout that has met a sample. `draws` has the shape (draws, channels, *grid)."""
+
+    steps: int
+    draws: Array
+    start: Array
+    truth: Array
+    field: TrueField
+    error: float  # the mean VRMSE
+
+
+@dataclass(frozen=True)
+class RolloutFindings:
+    """The verdict, the mean errors that it rests on, and what most rollouts show at their end."""
+
+    verdict: RolloutVerdict
+    errors: Sequence[HorizonErrors]
+    symptoms: frozenset[Symptom]
+
+
+class RolloutEvaluator:
+    """Judges a next-step model. It holds the running rollouts and a bounded number of states.
+
+    Args:
+        predict: The model.
+        history: Frames of the target at the start of "input".
+        horizon: Steps after which a rollout restarts from the truth.
+        unforced: Whether inputs that are uniform in space change linearly between samples.
+        extremes: The lowest and highest value of each channel in training, if they are known.
+        restarts: The trajectories and positions at which a further rollout begins.
+        apart: Whether the trajectories are too short and too random to show a trend.
+        model_inputs: The arrays that the model reads; by default all.
+    """
+
+    def __init__(
+        self,
+        predict: PredictMany,
+        *,
+        history: int,
+        horizon: int = FURTHEST,
+        unforced: bool = True,
+        extremes: Array | None = None,
+        restarts: Iterable[tuple[Hashable, int]] = (),
+        apart: bool = False,
+        model_inputs: Collection[str] = (),
+    ) -> None:
+        self._model_inputs = model_inputs
+        self._predict = predict
+        self._history = history
+        self._horizon = horizon
+        self._unforced = unforced
+        self._restarts = set(restarts)
+        self._apart = apart
+        self._watch = RangeWatch(extremes)
+        self._floors = SpreadFloors()
+        self._running: dict[Hashable, list[SampleRollout]] = {}
+        self._forcing = _Forcing(unforced=unforced)
+        self._states = StoredStates()
+        self._call_s = math.inf  # the least time that the model has taken for one sample
+        self._errors = defaultdict[int, list[Array]](list)  # by steps: (3, channels)
+        self._started = 0
+        self._last_scored: dict[SampleRollout, Scored] = {}
+        self._symptoms = Counter[Symptom]()
+        self._examined = 0
+        self._notes: list[str] = []
+
+    def observe(self, inputs: Arrays, truth: Array, trajectory: Hashable, position: int) -> None:
+        """Take a step of the data for its range and as a possible start, without predicting."""
+        key = None if self._apart else trajectory
+        start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]
+        self._watch.add_data(start, key, position - 1)
+        self._watch.add_data(truth, key, position)
+        is_first = trajectory not in self._forcing.latest
+        self._states.offer(State(inputs, truth), (trajectory, position), is_first=is_first)
+        following = {**inputs, INPUT: _advanced(inputs[INPUT], truth, self._history)}
+        self._states.offer(State(following, truth), (trajectory, position + 1), is_first=False)
+        given = {name: inputs[name] for name in self._model_inputs or inputs if name in inputs}
+        given[INPUT] = inputs[INPUT][self._history * len(truth) :]
+        self._forcing.add(given, trajectory, position)
+
+    def follow(
+        self,
+        inputs: Arrays,
+        truth: Array,
+        trajectory: Hashable,
+        position: int,
+        *,
+        cells: Cells = EQUAL_CELLS,
+        first: Array | None = None,
+        clock: Clock = NO_LIMIT,
+    ) -> list[Scored]:
+        """Advance a trajectory's rollouts to an observed step, and score them, the oldest first.
+
+        One that cannot reach it ends. `first` is the model's draws for this step, if known. If the
+        time runs out, nothing is returned and the trajectory must not be followed further.
+        """
+        running = []
+        for one in self._running.get(trajectory, ()):
+            fits = one.prediction.shape[1:] == truth.shape
+            is_in_reach = one.can_reach(
+                inputs, position, horizon=self._horizon, unforced=self._unforced
+            )
+            if not (fits and is_in_reach):
+                self._examine(one)
+                continue
+            while one.position < position:
+                if clock.left_s() <= 0:
+                    self.note_lack_of_time()
+                    return []
+                one.step_towards(partial(self._predict_again, truth), inputs, position)
+                self._watch.add_prediction(one.rollout.steps, one.prediction, one.rollout.start)
+            running.append(one)
+        if not running or (trajectory, position) in self._restarts:
+            if first is None:
+                began = time.monotonic()
+                first = self._predict([inputs], truth)
+                self._call_s = min(self._call_s, time.monotonic() - began)
+            running.append(SampleRollout(inputs, first, position, self._history))
+            self._watch.add_prediction(1, first, running[-1].rollout.start)
+            self._started += 1
+        self._running[trajectory] = running
+        return [self._score(one, truth, cells, trajectory) for one in running]
+
+    def note_lack_of_time(self) -> None:
+        self._notes.append(OUT_OF_TIME)
+
+    def conclude(
+        self,
+        channels: Sequence[str] = (),
+        *,
+        steps: int | None = None,
+        clock: Clock = NO_LIMIT,
+    ) -> RolloutFindings:
+        """Go beyond the data, for so many steps or by default `BEYOND` times its length."""
+        for one in [*self._last_scored]:
+            self._examine(one)
+        errors = [
+            HorizonErrors(count, *_defined_means(np.hstack(each)))
+            for count, each in sorted(self._errors.items())
+        ]
+        symptoms = {name for name, count in self._symptoms.items() if 2 * count > self._examined}
+        tried = self._started
+        if self._forcing.is_steady:
+            length = steps or min(FURTHEST, max(SHORTEST, BEYOND * max(self._errors)))
+            followed = self._watch.steps
+            count, reached = self._go_beyond_data(length, clock, symptoms)
+            is_decisive = reached >= followed or self._watch.first_outside() == reached
+            tried = count if is_decisive else tried
+        else:
+            self._notes.append(OF_FORCING)
+        verdict = RolloutVerdict.of_errors(errors)
+        outside = self._watch.first_outside()
+        in_range = self._watch.steps if outside is None else outside - 1
+        negative = self._watch.first_negative(in_range)
+        notes = [*_describe_sign(negative, channels), *verdict.notes, *self._notes]
+        if outside is None and self._watch.widening(in_range) > 2:
+            notes.append(OF_TREND)
+        verdict = replace(
+            verdict,
+            compared=self._started,
+            tried=tried,
+            steps_in_range=in_range,
+            leaves_range=outside is not None,
+            wrong_sign=negative is not None,
+            notes=tuple(dict.fromkeys(notes)),
+        )
+        return RolloutFindings(verdict, errors, frozenset(symptoms))
+
+    def _go_beyond_data(self, length: int, clock: Clock, symptoms: set[Symptom]) -> tuple[int, int]:
+        """Advance stored states as one batch, and return how many have taken how many steps."""
+        states = self._states.alike()
+        affordable = clock.left_s() / self._call_s / 4 if math.isfinite(self._call_s) else math.inf
+        states = states[: max(1, int(min(len(states), affordable)))]
+        end = self._history * len(states[0].truth)
+        rollouts = [Rollout(state.inputs[INPUT][None, :end], self._history) for state in states]
+        for step in range(1, length + 1):
+            if clock.left_s() <= 0 or self._watch.widening(step) > WIDEST:
+                return len(rollouts), step - 1
+            began = time.monotonic()
+            batch = [
+                {**state.inputs, INPUT: rollout.next_input(state.inputs[INPUT][None, end:])[0]}
+                for state, rollout in zip(states, rollouts, strict=False)
+            ]
+            outputs = self._predict_or_nan(batch, states[0].truth)
+            starts = np.concatenate([rollout.start for rollout in rollouts])
+            self._watch.add_prediction(step, outputs, starts)
+            if self._watch.is_outside(step):
+                changes = np.nan_to_num(abs(outputs - starts)).reshape(len(batch), -1)
+                worst = changes.max(axis=1).argmax()
+                if any(map(is_rougher, masked_like(starts, outputs)[worst], starts[worst])):
+                    symptoms.add(Symptom.ROUGHNESS)
+                return len(rollouts), step
+            for rollout, output in zip(rollouts, outputs, strict=True):
+                rollout.advance(output[None])
+            step_s = time.monotonic() - began
+            is_too_slow = step_s * (min(length, SHORTEST) - step) > clock.left_s()
+            if is_too_slow and step_s > 4 * self._call_s:  # then fewer would be quicker
+                del rollouts[max(1, len(rollouts) // 2) :]
+        return len(rollouts), length
+
+    def _score(self, one: SampleRollout, truth: Array, cells: Cells, key: Hashable) -> Scored:
+        steps, start = one.rollout.steps, one.rollout.start[0]
+        truth = masked_like(start, truth)  # nothing is predicted where the start was invalid
+        field = self._floors.true_field(key, truth, cells, start=start)
+        model = np.mean([field.vrmse(draw) for draw in one.prediction], axis=0)
+        errors = np.stack([model, field.vrmse(start), field.vrmse(field.spatial_mean())])
+        self._errors[steps].append(errors)
+        scored = Scored(steps, one.prediction, start, truth, field, _defined_means(errors)[0])
+        if math.isfinite(scored.error):
+            self._last_scored[one] = scored
+        return scored
+
+    def _examine(self, ended: SampleRollout) -> None:
+        last = self._last_scored.pop(ended, None)
+        if last is not None and last.error >= ACCURATE:
+            self._examined += 1
+            self._symptoms.update(symptoms_of(last.draws[0], last.truth))
+
+    def _predict_again(self, like: Array, inputs: Arrays) -> Array:
+        return np.asarray(self._predict_or_nan([inputs], like)[0])
+
+    def _predict_or_nan(self, batch: Sequence[Arrays], like: Array) -> Array:
+        """A model may refuse its own output. That ends the rollout, and not the evaluation."""
+        try:
+            return self._predict(batch, like)
+        except Exception as e:
+            self._notes.append(f"The model failed on its own output: {describe_error(e)[:200]}")
+            return np.full((len(batch), *like.shape), math.nan, np.float32)
+
+
+class _Forcing:
+    """Finds whether the given inputs stay the same, so that they are known beyond the data.
+
+    Equal inputs of two distant samples prove nothing if a cycle may lie between them.
+    """
+
+    def __init__(self, *, unforced: bool) -> None:
+        self._unforced = unforced
+        self.latest: dict[Hashable, tuple[int, int]] = {}  # position and checksum, by trajectory
+        self._has_evidence = self._changes = False
+
+    @property
+    def is_steady(self) -> bool:
+        return self._has_evidence and not self._changes
+
+    def add(self, given: Arrays, trajectory: Hashable, position: int) -> None:
+        checksum = 0
+        for array in given.values():
+            checksum = zlib.crc32(array.tobytes(), checksum)
+        if trajectory in self.latest:
+            earlier, earlier_checksum = self.latest[trajectory]
+            self._changes |= checksum != earlier_checksum
+            self._has_evidence |= self._unforced or position == earlier + 1
+        self._has_evidence |= not any(array.size for array in given.values())
+        self.latest[trajectory] = position, checksum
+
+
+def further_starts(steps: Sequence[PlacedStep]) -> list[tuple[Hashable, int]]:
+    """Return the `restarts` that give the few trajectories of one simulation enough rollouts."""
+    if steps[0].sample.member:
+        return []
+    positions = defaultdict[Hashable, list[int]](list)
+    for earlier, step in zip([None, *steps], steps, strict=False):
+        if earlier is None or earlier.sample is not step.sample:
+            positions[step.trajectory].append(step.position)
+    each = COMPARED // len(positions)
+    return [
+        (trajectory, own[len(own) * i // each])
+        for trajectory, own in positions.items()
+        for i in range(1, each)
+    ]
+
+
+def _advanced(inputs: Array, frame: Array, history: int) -> Array:
+    """Return the input that follows a true frame, if the given channels stay the same."""
+    end = history * len(frame)
+    return np.concatenate([inputs[len(frame) : end], frame, inputs[end:]])
+
+
+def _describe_sign(negative: tuple[int, int, float] | None, channels: Sequence[str]) -> list[str]:
+    if negative is None:
+        return []
+    step, channel, share = negative
+    name = channels[channel] if channel < len(channels) else f"channel {channel}"
+    return [
+        f"From step {step} on, {name} becomes NEGATIVE, down to {100 * share:.2g} % of its peak. "
+        "In the data it never is."
+    ]
+
+
+def _defined_means(errors: Array) -> list[float]:
+    """Average the errors of the model and its baselines, (3, ...), where the truth varies."""
+    defined = errors[:, ~np.isnan(errors[1])]
+    return [*map(float, defined.mean(axis=1))] if defined.size else [math.nan] * len(errors)
