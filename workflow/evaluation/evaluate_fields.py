@@ -115,6 +115,7 @@ def evaluate_fields(
         restarts=restarts,
         apart=simulations is None and spacing.apart,
         model_inputs=ModelAttributes(surrogate.model).inputs or (),
+        on_progress=lambda line: screen.turn(lambda: line),
         baselines=config.validation.baselines,
         interpolate=simulations is None and spacing.unforced,
         periodic=None if POSITIONS in first.arrays else periodic,
@@ -151,7 +152,9 @@ def evaluate_fields(
         warn_of_shared_scale(weights.levels)
     if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
         names = [channel.label for channel in contracts[-1]().channels(names)]
-    results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}
+    with screen:
+        results = evaluation.results(names)
+    results |= {"samples": counts.total(), "simulations": len(counts)}
     results |= {"cells": weights.describe(cells), "in_training_data": repeated}
     screen.print(f"{counts.total()} samples, from {len(counts)} simulation(s)")
     if simulations is None:

@@ -87,6 +87,7 @@ class RolloutEvaluator:
         restarts: The trajectories and positions at which a further rollout begins.
         apart: Whether the trajectories are too short and too random to show a trend.
         model_inputs: The arrays that the model reads; by default all.
+        on_progress: Gets a line at each step beyond the data.
     """
 
     def __init__(
@@ -100,7 +101,9 @@ class RolloutEvaluator:
         restarts: Iterable[tuple[Hashable, int]] = (),
         apart: bool = False,
         model_inputs: Collection[str] = (),
+        on_progress: Callable[[str], None] = lambda line: None,
     ) -> None:
+        self._on_progress = on_progress
         self._model_inputs = model_inputs
         self._predict = predict
         self._history = history
@@ -233,6 +236,7 @@ class RolloutEvaluator:
         for step in range(1, length + 1):
             if clock.left_s() <= 0 or self._watch.widening(step) > WIDEST:
                 return len(rollouts), step - 1
+            self._on_progress(f"watching the range of rollouts: step {step} of {length}")
             began = time.monotonic()
             batch = [
                 {**state.inputs, INPUT: rollout.next_input(state.inputs[INPUT][None, end:])[0]}
