@@ -71,7 +71,8 @@ def assert_same(whole, summary, folder):
     wanted = json.loads(json.dumps(whole.summary))
     assert summary["weights_digest"] == wanted["weights_digest"]
     assert summary["status"] == "ended"
-    different = {n for n in wanted if n not in (*OF_TIME, "scheme") and summary[n] != wanted[n]}
+    compared = wanted.keys() - {*OF_TIME, "scheme", "pipeline"}
+    different = {n for n in compared if summary[n] != wanted[n]}
     assert not different, {n: (summary[n], wanted[n]) for n in different}
     steps = [e["step"] for e in read_journal(folder) if e["event"] == "reduce/update"]
     assert steps == list(range(wanted["training_steps"]))

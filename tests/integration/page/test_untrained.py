@@ -12,6 +12,7 @@ UNTRAINED = (
     "learners.optimizer={use: 'torch.optim:SGD', lr: 1e-30}",
     "learners.schedule=null",
     "learners.count=1",
+    "reducer.rule=mean",
     "replay.batches_per_sample=0.1",
     "limits.steps_after_end=1",
 )
