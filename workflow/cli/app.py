@@ -96,22 +96,57 @@ def _parser(chosen: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
         runs_code = name in ("evaluate", "export", "infer", "replay-step")
         command = commands.add_parser(
             name,
-            description=COMMANDS[name].summary + (RUNS_CODE if runs_code else ""),
+            description=COMMANDS[name] + (RUNS_CODE if runs_code else ""),
             epilog=examples,
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )
         command.set_defaults(command=function)
         return command
 
-    for module in {COMMANDS[name].module for name in chosen if name in COMMANDS}:
-        importlib.import_module(f"workflow.cli.{module}").add_commands(add)
+    for add_commands in {_import_command(name) for name in chosen if name in COMMANDS}:
+        add_commands(add)
     for name in [name for name in COMMANDS if name not in commands.choices]:
         commands.add_parser(name)
     return parser
 
 
-def add_commands(add: AddCommand) -> None:
-    """Add this module's commands to the parser."""
+def _import_command(name: str) -> Callable[[AddCommand], None]:
+    """Return the function that adds a command to the parser, with the others of its module."""
+    match name:
+        case "init" | "inspect" | "schema":
+            from workflow.cli.commands.init import add_commands
+        case "check" | "run":
+            from workflow.cli.commands.run import add_commands
+        case "watch":
+            from workflow.cli.watch import add_commands
+        case "evaluate":
+            from workflow.cli.evaluate import add_commands
+        case "report" | "metrics":
+            from workflow.cli.report import add_commands
+        case "export":
+            from workflow.cli.export import add_commands
+        case "infer":
+            from workflow.cli.infer import add_commands
+        case "simulate" | "record" | "replay":
+            from workflow.cli.commands.sources import add_commands
+        case "join":
+            from workflow.cli.commands.join import add_commands
+        case "submit":
+            from workflow.cli.submit import add_commands
+        case "status" | "logs" | "scale" | "cancel":
+            from workflow.cli.jobs import add_commands
+        case "doctor":
+            from workflow.cli.doctor import add_commands
+        case "diagnose" | "drill":
+            from workflow.cli.diagnose import add_commands
+        case "replay-step":
+            from workflow.cli.replay_step import add_commands
+        case _:
+            return _add_bench
+    return add_commands
+
+
+def _add_bench(add: AddCommand) -> None:
     bench = add(
         "bench",
         _bench,

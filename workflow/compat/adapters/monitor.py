@@ -81,5 +81,5 @@ class Curve:
 def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
     """Register `report` and `metrics` with `add(name, function, summary, examples)`."""
     report.add_commands(
-        lambda name, function, examples: add(name, function, COMMANDS[name].summary, examples)
+        lambda name, function, examples: add(name, function, COMMANDS[name], examples)
     )
