@@ -28,7 +28,7 @@ from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import ACTORS, Event, as_int, number
-from workflow.state.ledger import ByteCounts
+from workflow.state.ledger_entries import ByteCounts
 from workflow.state.simulation_wait import describe_wait
 from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 

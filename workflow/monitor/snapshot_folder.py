@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 from workflow.monitor import curve, lost_processes, remaining, run_stats, step_loss
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.snapshots import OtherVersion, SectionFormat, read_header, write_header
-from workflow.state import forgetting, ledger
+from workflow.state import forgetting, ledger_entries
 from workflow.state.journal import Event
 from workflow.state.journal_reader import JournalTail
 from workflow.utils.files import replacing
@@ -32,7 +32,7 @@ OVERVIEW_FORMAT = SectionFormat(
         curve.BoundedCurve,
         forgetting.ForgettingMatrix,
         forgetting.ForgettingRow,
-        ledger.ByteCounts,
+        ledger_entries.ByteCounts,
         lost_processes.LostProcess,
         lost_processes.LostProcesses,
         step_loss.TrainingScale,

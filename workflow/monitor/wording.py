@@ -9,7 +9,7 @@ from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
 from workflow.state.journal import as_int
-from workflow.state.ledger import OVER_LIMIT
+from workflow.state.ledger_entries import OVER_LIMIT
 
 OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds the intended drops
     "trained": "trained on",

@@ -32,6 +32,7 @@ import numpy as np
 from workflow.errors import CheckpointError
 from workflow.state.box_sets import BoxSet
 from workflow.state.checkpoint import decode_json, encode_json
+from workflow.state.ledger_entries import OVER_LIMIT as OVER_LIMIT
 from workflow.state.ledger_entries import (
     PRODUCED,
     RECEIVED,
@@ -41,7 +42,9 @@ from workflow.state.ledger_entries import (
     entry_of,
 )
 from workflow.state.ledger_entries import BoxOutcome as BoxOutcome
+from workflow.state.ledger_entries import ByteCounts as ByteCounts
 from workflow.state.ledger_entries import LedgerEntry as LedgerEntry
+from workflow.state.ledger_entries import format_bytes as format_bytes
 from workflow.types import Array, Key
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
@@ -52,42 +55,6 @@ LEAST_IN_USE = 2048  # see `Ledger`
 
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
 UPDATE_LOST = (BoxOutcome.UNTRAINED, "run", "its updates were lost with the learners")
-
-# Stored ledgers and journals identify this reason for a drop by its text.
-OVER_LIMIT = "beyond transforms.boxes_per_actor"
-
-
-@dataclass(frozen=True, kw_only=True)
-class ByteCounts:
-    """Data volume at each stage of the pipeline, for the iterations seen."""
-
-    offered: int = 0  # published, counting each iteration once
-    read: int = 0  # transferred, summed over all transform actors
-    kept: int = 0  # stored in samples
-
-    def __add__(self, other: ByteCounts) -> ByteCounts:
-        return ByteCounts(
-            offered=self.offered + other.offered,
-            read=self.read + other.read,
-            kept=self.kept + other.kept,
-        )
-
-    def __sub__(self, other: ByteCounts) -> ByteCounts:
-        return ByteCounts(
-            **{name: size - getattr(other, name) for name, size in vars(self).items()}
-        )
-
-    def __str__(self) -> str:
-        return ", ".join(f"{format_bytes(size)} {name}" for name, size in vars(self).items())
-
-
-def format_bytes(size: float) -> str:
-    """Format a byte count with decimal units, such as "3.1 GB"."""
-    for unit in ("B", "kB", "MB", "GB", "TB"):
-        if size < 999.5 or unit == "TB":
-            break
-        size /= 1000
-    return f"{size:.1f} {unit}" if size < 9.95 and unit != "B" else f"{size:.0f} {unit}"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""The entries of the ledger, which change for a whole set of boxes at once.
+"""The ledger's counts of bytes, and its entries, which change for a whole set of boxes at once.
 
 All entries are rows of a `PackedMap`. Those of recently used iterations are also cached as one bit
 mask per distinct entry, and changes are written back in bulk.
@@ -23,6 +23,9 @@ FLAG_VALUES = 8  # a packed entry is flags + FLAG_VALUES * the number of its out
 ABSENT = -1  # in place of such a value
 CACHED = 2048  # spans
 UNWRITTEN = 2**16  # changes of boxes, after which they are written back
+
+# Stored ledgers and journals identify this reason for a drop by its text.
+OVER_LIMIT = "beyond transforms.boxes_per_actor"
 
 
 class BoxOutcome(enum.Enum):
@@ -272,3 +275,36 @@ def _set_bits(masks: list[int]) -> tuple[Array, ...]:
     joined = b"".join(mask.to_bytes(width, "little") for mask in masks)
     table = np.frombuffer(joined, np.uint8).reshape(-1, width)
     return np.unpackbits(table, axis=1, bitorder="little").nonzero()
+
+
+@dataclass(frozen=True, kw_only=True)
+class ByteCounts:
+    """Data volume at each stage of the pipeline, for the iterations seen."""
+
+    offered: int = 0  # published, counting each iteration once
+    read: int = 0  # transferred, summed over all transform actors
+    kept: int = 0  # stored in samples
+
+    def __add__(self, other: ByteCounts) -> ByteCounts:
+        return ByteCounts(
+            offered=self.offered + other.offered,
+            read=self.read + other.read,
+            kept=self.kept + other.kept,
+        )
+
+    def __sub__(self, other: ByteCounts) -> ByteCounts:
+        return ByteCounts(
+            **{name: size - getattr(other, name) for name, size in vars(self).items()}
+        )
+
+    def __str__(self) -> str:
+        return ", ".join(f"{format_bytes(size)} {name}" for name, size in vars(self).items())
+
+
+def format_bytes(size: float) -> str:
+    """Format a byte count with decimal units, such as "3.1 GB"."""
+    for unit in ("B", "kB", "MB", "GB", "TB"):
+        if size < 999.5 or unit == "TB":
+            break
+        size /= 1000
+    return f"{size:.1f} {unit}" if size < 9.95 and unit != "B" else f"{size:.0f} {unit}"
