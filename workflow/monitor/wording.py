@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
+from workflow.scoring.scores import counted as counted
 from workflow.state.journal import as_int
 from workflow.state.ledger_entries import OVER_LIMIT
 
@@ -22,11 +23,6 @@ OUTCOMES = {  # of a frame, by its key in the ledger; `outcome_counts` adds the 
     "lost": "lost",
     "before_join": "sent before the run joined",
 }
-
-
-def counted(count: int, noun: str) -> str:
-    """Return "1 step" or "2 steps"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def frame_noun(boxes: int) -> str:

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate, takewhile
 from typing import Any, NamedTuple
 
-from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE
+from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE, counted
 
 VERSION = 2
 SINCE_VERSION_2 = ("accurate_steps", "compared_steps", "compared", "tried", "wrong_sign")
@@ -81,8 +81,8 @@ class RolloutVerdict:
         won, lost = _won_and_lost(defined)
         accurate = [*takewhile(lambda one: one.model < ACCURATE, defined)]
         accurate_steps = accurate[-1].steps if accurate else 0
-        counted, notes = _counted_losses(defined, won, lost, accurate_steps)
-        loses = counted[0] if counted else None
+        losses, notes = _counted_losses(defined, won, lost, accurate_steps)
+        loses = losses[0] if losses else None
         earlier = [one for one in won if loses is None or one.steps < loses.steps]
         return cls(
             accurate_steps=accurate_steps,
@@ -113,11 +113,11 @@ class RolloutVerdict:
         if not self.compared_steps:
             return ""
         limit = "a tenth of the field's spread"
-        rollouts = _counted(self.compared, "rollout")
-        evidence = f"{rollouts} of up to {_counted(self.compared_steps, 'step')} compared"
+        rollouts = counted(self.compared, "rollout")
+        evidence = f"{rollouts} of up to {counted(self.compared_steps, 'step')} compared"
         if not self.accurate_steps:
             return f"The error is above {limit} from the first step ({evidence})."
-        steps = _counted(self.accurate_steps, "step")
+        steps = counted(self.accurate_steps, "step")
         return f"The error stays under {limit} for {steps} ({evidence})."
 
     def _of_baselines(self) -> str:
@@ -128,7 +128,7 @@ class RolloutVerdict:
             assert loses is not None
             when = "the first step" if loses.steps == 1 else f"step {loses.steps}"
             return f"The model LOSES to {loses.baseline} from {when} ({loses})."
-        text = f"The model beats persistence for {_counted(beats.steps, 'step')}"
+        text = f"The model beats persistence for {counted(beats.steps, 'step')}"
         text += f", and the mean too ({beats})" if self.version > 1 else f" ({beats})"
         if loses is not None:
             return f"{text}. It LOSES to {loses.baseline} at step {loses.steps} ({loses})."
@@ -149,7 +149,7 @@ class RolloutVerdict:
             return ""
         subject = {0: "Rollouts stay", 1: "1 rollout stays"}.get(self.tried)
         subject = subject or f"All {self.tried} rollouts stay"
-        steps = _counted(self.steps_in_range, "step")
+        steps = counted(self.steps_in_range, "step")
         return f"{subject} in or near the data's range for the {steps} tried."
 
     def to_stored(self) -> dict[str, Any]:
@@ -225,11 +225,11 @@ def _counted_losses(
         for one in lost
         if one.steps < won[0].steps or (one.steps < won[-1].steps and one.model < one.mean)
     ]
-    counted = [one for one in lost if one not in passing]
+    lasting = [one for one in lost if one not in passing]
     if not passing:
-        return counted, ()
-    steps = _counted(len(passing), "step")
-    return counted, (f"It trails at {steps}, first at step {passing[0].steps} ({passing[0]}).",)
+        return lasting, ()
+    steps = counted(len(passing), "step")
+    return lasting, (f"It trails at {steps}, first at step {passing[0].steps} ({passing[0]}).",)
 
 
 def _stored_errors(stored: Mapping[str, Any] | None) -> HorizonErrors | None:
@@ -238,7 +238,3 @@ def _stored_errors(stored: Mapping[str, Any] | None) -> HorizonErrors | None:
     model = math.inf if stored["model"] is None else float(stored["model"])
     mean = float(stored.get("mean", math.inf))
     return HorizonErrors(int(stored["steps"]), model, float(stored["persistence"]), mean)
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"

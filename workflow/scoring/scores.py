@@ -124,3 +124,8 @@ def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: fl
         return f"{text}. {outcome}"
     ratio = value / baselines[best]
     return f"{text}. {outcome} Its error is {ratio:.2f} times that of the best baseline, {best}."
+
+
+def counted(count: int, noun: str) -> str:
+    """Return "1 step" or "2 steps"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
