@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
+    from workflow.abilities.network_traits import NetworkTraits
     from workflow.cli.python_calls import check, evaluate, export, resume, run
     from workflow.config.loader import Config, load_config
     from workflow.diagnosis.diagnoser import diagnose
@@ -95,6 +96,7 @@ _EXPORTS = {
     "Rule": "workflow.protocols:Rule",
     "Transform": "workflow.protocols:Transform",
     "LossContext": "learners.context:LossContext",
+    "NetworkTraits": "workflow.abilities.network_traits:NetworkTraits",
     "Model": "learners.protocols:Model",
     "Optimizer": "learners.protocols:Optimizer",
     "Surrogate": "learners.surrogate:Surrogate",
@@ -133,6 +135,7 @@ __all__ = [
     "MachineLimit",
     "Member",
     "Model",
+    "NetworkTraits",
     "Normaliser",
     "Optimizer",
     "Producer",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor, nn
 
+from workflow.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
 LAYERS = 2
+LEARNING_RATE = 0.03
 CHUNK = 2**14  # edges or nodes at a time on a CPU, whose cache then holds the messages
 GPU_CHUNK = 2**20
 
@@ -61,6 +65,12 @@ class GraphNetwork(nn.Module):
         self.last = nn.Linear(width, channels)
         for parameter in self.last.parameters():
             nn.init.zeros_(parameter)
+
+    @property
+    def traits(self) -> NetworkTraits:
+        return NetworkTraits(
+            adds_input=self.adds_input, learning_rate=LEARNING_RATE, reach=math.inf
+        )
 
     def forward(
         self, values: Tensor, positions: Tensor, edges: Tensor, edge_length: Tensor | None = None

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import Any, Literal
 
 import torch
@@ -23,8 +24,10 @@ from learners.components.input_noise import relative_amplitude
 from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
+from learners.components.tiles import in_tiles
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
+from learners.data.rims import inside_rims, patch_keywords
 from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.graph_network import LAYERS, GraphNetwork
 from learners.loss_checks import (
@@ -34,16 +37,19 @@ from learners.loss_checks import (
     unfit_labels,
     unreachable_target,
 )
-from learners.networks import checked_terms, infer, seeded_rng
+from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
 from learners.runtime.compiled import unwrap_compiled
 from learners.score_units import can_convert, convert, in_score_units
-from learners.unet import UNet
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.abilities.network_traits import NetworkTraits, declared_by, traits_of
+from workflow.abilities.patches import RIM
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
 from workflow.scoring.score_units import Units
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, POSITIONS, TARGET
+
+log = logging.getLogger(__name__)
 
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
@@ -54,8 +60,9 @@ LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 class Supervised:
     """A model that minimises `loss(network(*inputs), target)`.
 
-    Invalid cells are 0 in the inputs and are left out of the loss. For a sample of several steps
-    (`NextStep.unroll`), the network is fed its own output, and the loss is the mean over the steps.
+    Invalid cells are 0 in the inputs and are left out of the loss, as is the rim of a patch. For a
+    sample of several steps (`NextStep.unroll`), the network is fed its own output, and the loss is
+    the mean over the steps. A local network predicts a large grid in tiles.
 
     Attributes:
         network: A module class, or a function that returns a module, with its arguments. A
@@ -84,7 +91,7 @@ class Supervised:
         relative_noise: Add noise to a quarter of the samples, of this many times the model's own
             error on each, but at most the sample's change in one step.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
-            prediction keeps.
+            prediction keeps. That is the sum over the whole grid, and not over a training patch.
         predict_change: The network's output is the change since the latest input frame, in units
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
@@ -101,6 +108,8 @@ class Supervised:
             Unit; check this before commercial use.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
         network_seed: Seeds the network's constructor. A run sets it to that of `init_from`.
+        inner_changes: With `predict_change`, a module inside the network also stops adding its
+            input. A run sets it where it is needed.
     """
 
     network: Call
@@ -123,6 +132,7 @@ class Supervised:
     memory: int | None = None
     input_frames: int = 0
     network_seed: int | None = None
+    inner_changes: bool = False
 
     def __post_init__(self) -> None:
         for name, level in (("noise", self.noise), ("relative_noise", self.relative_noise)):
@@ -200,6 +210,19 @@ class Supervised:
             raise ConfigError(f"Graph.hops is {declared}, but the network has {layers}. Remove it.")
         return layers
 
+    def traits(self) -> NetworkTraits:
+        """Return those of the network as it is constructed."""
+        return self._traits
+
+    @cached_property
+    def _traits(self) -> NetworkTraits:
+        bare = replace(self, loss=None, predict_change=False)
+        try:
+            with size_limit():
+                return traits_of(build_network(on_cpu(bare), 0))
+        except Exception:  # the learner reports why it cannot be built
+            return NetworkTraits()
+
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""
         is_instance = isinstance(self.network.target, nn.Module)
@@ -210,8 +233,9 @@ class Supervised:
                 f"{type(network).__name__}."
             )
         network = unwrap_compiled(network)
-        if self.predict_change and isinstance(network, UNet | GraphNetwork):
-            network.adds_input = False
+        if self.predict_change:
+            is_wrapper = self.inner_changes and not declared_by(network)
+            _stop_adding_input([*network.modules()] if is_wrapper else [network])
         loss = nn.functional.mse_loss if self.loss is None else self.loss.resolve()
         if isinstance(loss, nn.Module):
             loss = unwrap_compiled(loss)
@@ -238,14 +262,16 @@ class Supervised:
         if not (self.predict_change or self.conserved):
             return {self.target: self._forward(network, arrays)}
         inputs = arrays[INPUT]
-        output = self._forward(network, {**arrays, INPUT: inputs.clone()})  # it may work in place
+        output = self._forward(network, arrays)
         latest = latest_frame(inputs, self.input_frames, channels=output.shape[1])
         self._check_shape(output, latest)
         change = change_scale(network, output) * output if self.predict_change else output - latest
+        del output  # it may be large
         valid = arrays.get(INPUT + VALID)
         if valid is not None:
-            valid = latest_frame(valid, self.input_frames, channels=output.shape[1])
-        return {self.target: latest + keeping_integrals(change, self.conserved, valid)}
+            valid = latest_frame(valid, self.input_frames, channels=change.shape[1])
+        conserved = () if RIM in arrays else self.conserved  # a patch exchanges with the rest
+        return {self.target: latest + keeping_integrals(change, conserved, valid)}
 
     def _forward(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         if self.memory:
@@ -256,11 +282,21 @@ class Supervised:
         is_graph = GraphNetwork in (self.network.target, type(self.network.target))
         if is_graph and not self.collate and EDGE_LENGTH in arrays:
             inputs.append(arrays[EDGE_LENGTH].to(inputs[0].device, non_blocking=True))
+        own = network.network if isinstance(network, NetworkWithLoss) else network
+        call = partial(self._call, network, patch_keywords(arrays, own))
+        return in_tiles(call, own, inputs, is_half=bool(self.autocast))
+
+    def _call(
+        self, network: nn.Module, keywords: Mapping[str, Any], inputs: Sequence[Tensor]
+    ) -> Tensor:
+        if self.predict_change or self.conserved:  # a network may work in place
+            named = zip_longest(self.inputs, inputs)
+            inputs = [x.clone() if name == INPUT else x for name, x in named]
         if self.autocast:
             with torch.autocast(inputs[0].device.type, torch.bfloat16):
-                output = network(*inputs)
+                output = network(*inputs, **keywords)
         else:
-            output = network(*inputs)
+            output = network(*inputs, **keywords)
         if not isinstance(output, Tensor):
             raise ConfigError(
                 f"learners.model.network: '{self.network.use}' must return one tensor, got "
@@ -278,12 +314,26 @@ class Supervised:
         if self.input_frames:
             return self._rollout_losses(network, arrays, generator)
         # The result of `collate` need not be a mapping, and has no masks.
-        valid = arrays.get(self.target + VALID) if isinstance(arrays, Mapping) else None
         keywords = self._loss_keywords(arrays, training=generator is not None)
-        output = self.predict(network, arrays)[self.target]
+        output, valid = self.predict(network, arrays)[self.target], None
+        if isinstance(arrays, Mapping):
+            output, valid = self._scored(arrays, output)
         return self._terms(
             network, *_on_seeds(arrays, output, arrays[self.target], valid), keywords
         )
+
+    def _scored(self, arrays: Mapping[str, Tensor], output: Tensor) -> tuple[Tensor, Tensor | None]:
+        """Return an output with the truth in the rim of a patch, and the cells that count.
+
+        The next step of a rollout so gets its boundary values from the simulation.
+        """
+        target, valid = arrays[self.target], arrays.get(self.target + VALID)
+        inside = inside_rims(arrays, output)
+        if inside is None or output.shape != target.shape:
+            return output, valid
+        if not self.needs_context:  # whose loss decides itself what counts
+            valid = inside.expand_as(target) if valid is None else valid & inside
+        return torch.where(inside, output, target), valid
 
     def _rollout_losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
@@ -321,9 +371,10 @@ class Supervised:
         output = infer(partial(self.predict, network, first))[TARGET].detach()
         self._check_shape(output, first[TARGET])
         change, valid = rollout.first_change()
+        output, scored = self._scored(first, output)
         error = output - first[TARGET]
         draws = _normal_like(change.flatten(1)[:, 0], generator)
-        amplitude = relative_amplitude(self.relative_noise, error, change, valid, draws)
+        amplitude = relative_amplitude(self.relative_noise, error, change, scored, draws)
         frames = [amplitude * _normal_like(change, generator) for _ in range(self.input_frames)]
         # The model could not remove noise from an integral that it keeps.
         frames = [keeping_integrals(noise, self.conserved, valid) for noise in frames]
@@ -336,16 +387,16 @@ class Supervised:
         for step in range(trained.stop):
             now = rollout.arrays(step)
             target = now[TARGET]
-            valid = now.get(TARGET + VALID)
             latest = rollout.latest_frame().detach()
             if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()
+                output, _ = self._scored(now, output)
             else:
                 keywords = self._loss_keywords(now, training=training)
-                output = self.predict(network, now)[TARGET]
+                output, valid = self._scored(now, self.predict(network, now)[TARGET])
                 of_change = None
                 if self.predict_change and not self.needs_context:
-                    of_change = partial(self._change_terms, network, now, output, latest)
+                    of_change = partial(self._change_terms, network, now, output, latest, valid)
                 if training and of_change:
                     terms = of_change()
                 else:
@@ -358,14 +409,19 @@ class Supervised:
                 yield checked_terms(terms)
 
     def _change_terms(
-        self, network: nn.Module, arrays: Mapping[str, Tensor], output: Tensor, latest: Tensor
+        self,
+        network: nn.Module,
+        arrays: Mapping[str, Tensor],
+        output: Tensor,
+        latest: Tensor,
+        valid: Tensor | None,
     ) -> dict[str, Tensor]:
         """Apply the loss to the changes since the latest frame, in units of the typical one."""
         scale = change_scale(network, latest)
         predicted, true = (output - latest) / scale, (arrays[TARGET] - latest) / scale
         if self._needs_equal_shapes(predicted, true):
             self._check_shape(predicted, true)
-        compared = _on_seeds(arrays, predicted, true, arrays.get(TARGET + VALID))
+        compared = _on_seeds(arrays, predicted, true, valid)
         return self._apply_loss(network, *compared, {})
 
     def _terms(
@@ -472,6 +528,25 @@ class Supervised:
             )
 
 
+def _stop_adding_input(modules: Sequence[Any]) -> None:
+    adding = [module for module in modules if declared_by(module) and module.traits.adds_input]
+    if len(adding) > 1:
+        log.warning(
+            "learners.model.predict_change adds the input, and so do %d modules of the network. "
+            "Set adds_input = False on those whose result is the network's output.",
+            len(adding),
+        )
+    if len(adding) != 1:
+        return
+    (module,) = adding
+    module.adds_input = False
+    if module.traits.adds_input:
+        raise ConfigError(
+            f"learners.model.predict_change adds the input, and so does {type(module).__name__}. "
+            "Remove the setting, or let the module and its traits follow its attribute adds_input."
+        )
+
+
 def _on_seeds(
     arrays: object, output: Tensor, target: Tensor, valid: Tensor | None
 ) -> tuple[Tensor, Tensor, Tensor | None]:
@@ -503,5 +578,5 @@ class NetworkWithLoss(nn.Module):
         self.network = network
         self.add_module(LOSS, loss)
 
-    def forward(self, *inputs: Tensor) -> Any:
-        return self.network(*inputs)
+    def forward(self, *inputs: Tensor, **keywords: Any) -> Any:
+        return self.network(*inputs, **keywords)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 
+from workflow.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
 CONVOLUTIONS = {1: nn.Conv1d, 2: nn.Conv2d, 3: nn.Conv3d}
+FUNCTIONS = {1: nn.functional.conv1d, 2: nn.functional.conv2d, 3: nn.functional.conv3d}
+LEARNING_RATE = 0.08
 
 
 class UNet(nn.Module):
@@ -90,28 +93,53 @@ class UNet(nn.Module):
         for parameter in self.last.parameters():
             nn.init.zeros_(parameter)
 
-    def forward(self, fields: Tensor) -> Tensor:
-        """Map (batch, input channels, *grid) to (batch, channels, *grid)."""
+    @property
+    def traits(self) -> NetworkTraits:
+        stride = 2 ** len(self.down)
+        is_own = type(self).forward is UNet.forward  # a subclass may see further
+        return NetworkTraits(
+            adds_input=self.adds_input,
+            learning_rate=LEARNING_RATE,
+            rate_follows_batch=True,
+            reach=2 + 3 * (stride - 1) if is_own else None,
+            stride=stride,
+            periodic=self.periodic,
+            takes_periodic=is_own,
+        )
+
+    def forward(self, fields: Tensor, periodic: Sequence[bool] | None = None) -> Tensor:
+        """Map (batch, input channels, *grid) to (batch, channels, *grid).
+
+        `periodic` replaces that setting for one call.
+        """
         if fields.ndim != self._dimensions + 2 or fields.shape[1] != self._inputs:
             raise ConfigError(
                 f"UNet expects {self._inputs} input channels on a {self._dimensions}-D grid, but a "
                 f"sample has shape {tuple(fields.shape[1:])}. Set channels, history, "
                 "extra_channels and dimensions to match."
             )
-        x, skips = self.activation(self.first(self._padded(fields))), []
+
+        def convolve(layer: Any, x: Tensor) -> Any:
+            if periodic is None:
+                return layer(_padded(x, self._mixed_edges))
+            function = FUNCTIONS[self._dimensions]
+            return function(_padded(x, periodic), layer.weight, layer.bias, layer.stride)
+
+        x, skips = self.activation(convolve(self.first, fields)), []
         for down in self.down:
             skips.append(x)
-            x = self.activation(down(self._padded(x)))
+            x = self.activation(convolve(down, x))
         for up, skip in zip(self.up, reversed(skips), strict=True):
             x = nn.functional.interpolate(x, size=skip.shape[2:])
-            x = self.activation(up(self._padded(torch.cat([x, skip], dim=1))))
-        correction: Tensor = self.last(self._padded(torch.cat([x, fields], dim=1)))
+            x = self.activation(convolve(up, torch.cat([x, skip], dim=1)))
+        correction: Tensor = convolve(self.last, torch.cat([x, fields], dim=1))
         return fields[:, self._latest] + correction if self.adds_input else correction
 
-    def _padded(self, x: Tensor) -> Tensor:
-        """Add a cell at each edge, if the convolutions do not."""
-        for axis, wraps in enumerate(self._mixed_edges, 2):
-            leading = (slice(None),) * axis
-            first, last = x[(*leading, slice(1))], x[(*leading, slice(-1, None))]
-            x = torch.cat([last, x, first] if wraps else [first, x, last], dim=axis)
-        return x
+
+def _padded(x: Tensor, periodic: Sequence[bool]) -> Tensor:
+    """Add a cell at both edges of each of these axes."""
+    for axis, wraps in enumerate(periodic, 2):
+        leading = (slice(None),) * axis
+        first, last = x[(*leading, slice(1))], x[(*leading, slice(-1, None))]
+        x = torch.cat([last, x, first] if wraps else [first, x, last], dim=axis)
+    return x

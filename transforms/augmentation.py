@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
+from transforms.fields import Patch
+from transforms.patches import DomainPatch
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import context_of, without_context
+from workflow.abilities.network_traits import NetworkTraits
+from workflow.abilities.patches import RIM
 from workflow.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
 from workflow.arrays import stored
 from workflow.errors import ConfigError
 from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import step_shapes
+from workflow.windows.steps import count_steps, step_shapes
 
 Arrays = Mapping[str, Array]
 ATTEMPTS = 16  # to find a part of a sample that has valid cells
@@ -29,6 +34,10 @@ class Augmenter:
         normaliser: That of the run.
         history: The number of input frames of a time window.
         meshes: Whether the samples lie on meshes of any size.
+        traits: Those of the network, if its model skips the rim of a patch.
+
+    Attributes:
+        cuts_domain: Whether the samples are patches for a model of the whole domain.
     """
 
     def __init__(
@@ -38,8 +47,15 @@ class Augmenter:
         normaliser: Normaliser | None,
         history: int,
         meshes: bool = False,
+        traits: NetworkTraits | None = None,
     ) -> None:
         self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
+        patches = [(i, stage) for i, stage in enumerate(stages) if type(stage) is Patch]
+        self.cuts_domain = traits is not None and len(patches) == 1
+        if traits is not None and self.cuts_domain:
+            ((i, patch),) = patches
+            is_last = i == len(stages) - 1
+            self._stages[i] = DomainPatch(size=patch.size, traits=traits, keeps_sides=is_last)
         self._normaliser = normaliser
         self._history = history
         self._meshes = meshes
@@ -77,19 +93,25 @@ class Augmenter:
         self, arrays: Arrays, rng: np.random.Generator, *, only_sizes: bool = False
     ) -> Arrays:
         """Apply the stages, and again while that leaves an array without a valid value."""
-        grid = max(step_shapes(arrays, self._history).values(), key=len)[1:]
+        shapes = step_shapes(arrays, self._history).values()
+        grid = max(shapes, key=lambda shape: (len(shape), math.prod(shape[1:])))[1:]
+        steps = count_steps(arrays, self._history)
         box = Box(index=0, offset=(0,) * len(grid), extent=grid[::-1])
         whole = Frame(stream="replay", iteration=0, time_s=0.0, dt_s=0.0, box=box, arrays=arrays)
         for _ in range(ATTEMPTS):
             frame = whole
+            rim = {}  # which is no field, so the later stages do not get it
             for stage in self._stages:
                 result = _applied(stage, frame, rng)
+                if RIM in result.arrays:
+                    rim = {RIM: np.tile(result.arrays[RIM], (steps, 1) if steps > 1 else 1)}
+                    result = replace(result, arrays=without_context(result.arrays))
                 resizes = any(result.arrays[n].shape != frame.arrays[n].shape for n in arrays)
                 frame = result if resizes or not only_sizes else frame
             found = {name: frame.arrays[name] for name in arrays}
             if all(stored.count_non_finite(array) < array.size for array in found.values()):
                 break
-        return found
+        return found | rim
 
 
 def _applied(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame:

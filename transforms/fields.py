@@ -8,10 +8,11 @@ after its channels are stacked; see also `workflow.contract.off_grid`. NaN marks
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal
 
 import numpy as np
@@ -20,7 +21,7 @@ from transforms import meshes
 from transforms.invalid_cells import inspect_fields
 from workflow.abilities import transform_abilities as abilities
 from workflow.abilities.transform_abilities import DeclaresDraws, supports
-from workflow.arrays import stored
+from workflow.arrays import locality, stored
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
@@ -513,7 +514,8 @@ class Patch(_FieldStage):
     In `replay.augment`, each use of a sample gets another patch.
 
     Attributes:
-        size: Cells along every axis, or along each.
+        size: Cells along every axis, or along each. If the fields lie on several grids, each a
+            whole multiple of the coarsest, these are cells of the finest.
     """
 
     augments = True
@@ -530,18 +532,44 @@ class Patch(_FieldStage):
             )
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
+        grid, size = self._layout(frame)
+        corner = self._corner(np.array(grid), np.array(size), rng)
+        return self._cut(frame, grid, [*map(np.arange, corner, corner + size)])
+
+    def _layout(self, frame: Frame) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Return the coarsest grid of the fields, and the size in its cells."""
         size = _per_axis(self, "size", frame)
-        if beside := meshes.beside_grid(frame):
+        fields = meshes.on_grid(frame) | meshes.beside_grid(frame)
+        shapes = {name: array.shape[-len(size) :] for name, array in fields.items()}
+        finest = max(shapes.values(), key=math.prod, default=())
+        for name in meshes.beside_grid(frame):
+            axes = len(frame.dimensions[name.partition("/")[0]])
+            if axes != len(size) or not locality.coarsest_grid([shapes[name], finest]):
+                raise ConfigError(
+                    f"Patch cannot tell which part of '{name}' belongs to a patch, because it is "
+                    "not on the grid or on a coarser one. Cut the arrays in a transform of your "
+                    "own."
+                )
+        grids = sorted({*shapes.values()})
+        grid = locality.coarsest_grid(grids) if grids else None
+        if grid is None or np.greater(size, finest).any():
             raise ConfigError(
-                f"Patch cannot tell which part of '{min(beside)}' belongs to a patch, because it "
-                "is not on the grid. Cut the arrays in a transform of your own."
+                f"Patch needs fields on one grid of at least {size}, or on whole multiples of one, "
+                f"got {grids}."
             )
-        grids = sorted({array.shape[-len(size) :] for array in meshes.on_grid(frame).values()})
-        if len(grids) != 1 or np.greater(size, grids[0]).any():
-            raise ConfigError(f"Patch needs fields on one grid of at least {size}, got {grids}.")
-        corner = self._corner(np.array(grids[0]), np.array(size), rng)
-        where = [slice(start, start + cells) for start, cells in zip(corner, size, strict=True)]
-        return _map_fields(frame, lambda array: _cells(array, where))
+        factors = np.floor_divide(finest, grid)
+        if np.mod(size, factors).any():
+            raise ConfigError(
+                f"Patch.size {size} must be a multiple of {(*factors.tolist(),)}, by which the "
+                f"grid {finest} is finer than {grid}."
+            )
+        return grid, tuple((size // factors).tolist())
+
+    def _cut(self, frame: Frame, grid: Sequence[int], cells: Sequence[Array]) -> Frame:
+        """Keep some cells along each axis of the coarsest grid."""
+        fields = meshes.on_grid(frame) | meshes.beside_grid(frame)
+        where = partial(locality.index_of, cells, grid)
+        return _with(frame, {name: _cells(a, where(a.shape)[1:]) for name, a in fields.items()})
 
     def _corner(self, grid: Array, size: Array, rng: np.random.Generator) -> Array:
         return np.asarray(rng.integers(grid - size + 1))
@@ -647,15 +675,14 @@ def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:
     return replace(frame, arrays={**frame.arrays, **arrays})
 
 
-def _cells(array: Array | stored.StoredArray, where: list[slice]) -> Array:
+def _cells(array: Array | stored.StoredArray, where: Sequence[Any]) -> Array:
     if isinstance(array, stored.StoredArray):  # cut its pieces, which hold whole channels
         grid = array.shape[-len(where) :]
         values = stored.fetch(array.pieces)
         parts = [_cells(values[piece.id].reshape(-1, *grid), where) for piece in array.pieces]
         cut = np.concatenate(parts, dtype=array.dtype)
         return cut.reshape(*array.shape[: -len(where)], *cut.shape[1:])
-    index = [slice(None)] * (array.ndim - len(where)) + where
-    return array[tuple(index)]
+    return array[..., *where]
 
 
 def _map_fields(frame: Frame, change: Callable[[Array], Array]) -> Frame:

@@ -16,6 +16,7 @@ from learners.inference.methods import NOISE, Output
 from learners.surrogate import Surrogate
 from workflow.abilities.context_arrays import context_of
 from workflow.abilities.model_abilities import Draws, ModelAttributes, supports
+from workflow.abilities.patches import RIM, inside_rim
 from workflow.types import Array
 
 Batch = Mapping[str, Array]  # (samples, ...), not normalised
@@ -90,6 +91,8 @@ def _errors(
         squares.append(np.square(found - first).mean(where=valid))
         if name not in batch:
             continue
+        if RIM in batch and found.ndim == 2 + batch[RIM].shape[1] // 2:
+            valid &= np.stack([inside_rim(rim, found.shape[2:]) for rim in batch[RIM]])[:, None]
         true = surrogate.normalised(name, batch[name])
         unordered = name == ModelAttributes(surrogate.model).cloud
         if unordered and found.ndim == 3 and found.shape[2:] == true.shape[2:]:

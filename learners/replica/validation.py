@@ -33,6 +33,7 @@ from workflow.abilities.model_abilities import (
     predicts_cloud,
     supports,
 )
+from workflow.abilities.patches import RIM
 from workflow.scoring.callbacks import CallbackRequest, CallbackResults
 from workflow.scoring.score_units import scoring_of
 from workflow.state.checkpoint import inference_weights
@@ -137,6 +138,8 @@ class ValidatingReplica(ModelReplica):
         with self._evaluating(network, scoring_of(arrays).draw):
             for batch in batches_of(arrays):
                 tensors = to_tensors(batch, needs, where=where, device=self.device, masked=masked)
+                if RIM in batch:
+                    tensors[RIM] = torch.tensor(batch[RIM])
                 outputs = infer(partial(model.predict, network, tensors))
                 parts.append(
                     {n: t.detach().float().cpu().numpy().copy() for n, t in outputs.items()}

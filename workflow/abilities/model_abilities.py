@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from workflow.abilities.network_traits import NetworkTraits
 from workflow.abilities.transform_abilities import supports as supports
 from workflow.plugins import Call, parameters_of
 from workflow.protocols import Transform
@@ -47,6 +48,12 @@ class Encodes(Protocol):
     def encode(self, network: Any, arrays: Mapping[str, Any]) -> Any: ...
 
 
+class HasTraits(Protocol):
+    """A model that knows its network's traits, and skips the rim of a patch in its loss."""
+
+    def traits(self) -> NetworkTraits: ...
+
+
 class PassesContextOn(Protocol):
     """A model whose loss, or inner model, may ask for a context."""
 
@@ -62,9 +69,6 @@ def wants_context(model: object) -> bool:
 def takes_context(model: object) -> bool:
     """Return whether a model's `losses` has a parameter `context`."""
     return "context" in (parameters_of(getattr(model, "losses", None)) or ())
-
-
-UNET = "learners.unet:UNet"
 
 
 class ModelAttributes:
@@ -135,22 +139,18 @@ class ModelAttributes:
         return str(path) if path else None
 
     @property
-    def network(self) -> str:
-        """The path of the class or function that gives its network, or ""."""
-        call = getattr(self._model, "network", None)
-        if not isinstance(call, Call):
-            return ""
-        maker = call.target if hasattr(call.target, "__qualname__") else type(call.target)
-        return f"{maker.__module__}:{maker.__qualname__}"
+    def traits(self) -> NetworkTraits:
+        """Those of its network."""
+        return self._model.traits() if supports(self._model, HasTraits) else NetworkTraits()
 
     @property
     def periodic(self) -> bool | Sequence[bool] | None:
-        """The setting of its U-Net, or None if it has another network."""
+        """The axes around which its network wraps, or None if that has no setting `periodic`."""
         call = getattr(self._model, "network", None)
-        if call is None or self.network != UNET:
+        if not isinstance(call, Call):
             return None
-        periodic: bool | Sequence[bool] = call.arguments.get("periodic", call.target.periodic)
-        return periodic
+        maker = call.target if hasattr(call.target, "__qualname__") else type(call.target)
+        return self.traits.periodic if "periodic" in (parameters_of(maker) or ()) else None
 
     @property
     def conserved(self) -> tuple[int, ...] | None:

@@ -158,9 +158,9 @@ def test_one_spacing_per_axis_chooses_the_grid():
     assert [channel.label for channel in model.contract.channels(["table"])] == ["table"]
 
 
-def test_a_patch_of_one_of_two_grids_is_refused():
+def test_a_patch_of_an_array_on_no_grid_is_refused():
     with pytest.raises(billow.RunFailed, match="Patch cannot tell which part of"):
-        kit.run(pair("coarse", "fine", {"use": "transforms.fields:Patch", "size": 2}))
+        kit.run(pair("row", "fine", {"use": "transforms.fields:Patch", "size": 2}))
 
 
 @pytest.mark.medium

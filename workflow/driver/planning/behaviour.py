@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-RULES_VERSION = 4
+RULES_VERSION = 5
 
 
 @dataclass(frozen=True)
@@ -55,3 +55,13 @@ class Behaviour:
     def skips_empty_boxes(self) -> bool:
         """`transforms.boxes_per_actor` chooses among the boxes that have particles."""
         return self.rules >= 4
+
+    @property
+    def patches_of_domain(self) -> bool:
+        """See `transforms.patches`. Otherwise each patch is a domain of its own."""
+        return self.rules >= 5
+
+    @property
+    def inner_changes(self) -> bool:
+        """With `predict_change`, modules inside a network stop adding their input."""
+        return self.rules >= 5

@@ -10,7 +10,7 @@ from transforms.augmentation import Augmenter
 from transforms.fields import autoregressive_stage
 from workflow import plugins
 from workflow.abilities import ragged
-from workflow.abilities.model_abilities import ModelAttributes
+from workflow.abilities.model_abilities import HasTraits, ModelAttributes
 from workflow.abilities.transform_abilities import (
     HasDefaults,
     Sampler,
@@ -23,6 +23,8 @@ from workflow.arrays.stored import LARGE_BYTES
 from workflow.config.aliases import current_path
 from workflow.config.loader import Config
 from workflow.driver.planning.adapters import build_augmentation
+from workflow.driver.planning.behaviour import Behaviour
+from workflow.driver.planning.pretrained import with_fields
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
@@ -135,6 +137,10 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
             f"least {fields['memory'] + 2}. A shorter one is better passed as it is."
         )
     frames = window.history if window and (used or window.unrolls) else 0
+    if fields.get("predict_change"):
+        traits = ModelAttributes(model).traits
+        may_be_wrapped = traits.adds_input and traits.reach is None
+        model = with_fields(model, inner_changes=True) if may_be_wrapped else model
     return dataclasses.replace(model, input_frames=frames)
 
 
@@ -163,7 +169,11 @@ def check_rollouts(
 
 
 def build_sampler(
-    config: Config, model: Any, normaliser: Normaliser | None, chain: Sequence[Transform]
+    config: Config,
+    model: Any,
+    normaliser: Normaliser | None,
+    chain: Sequence[Transform],
+    behaviour: Behaviour = Behaviour(),  # noqa: B008
 ) -> Sampler | None:
     """Return what replay builds batches with, if not whole samples. Raises ConfigError."""
     stages = (stage for stage in chain if supports(stage, SamplesBatches))
@@ -176,11 +186,13 @@ def build_sampler(
             raise ConfigError("replay.augment cannot be combined with Graph.seeds or collate.")
         what = "replay.augment"
         windows = chains.time_windows(chain)
+        skips_rims = supports(model, HasTraits) and config.learners.stages is None
         sampler = Augmenter(
             build_augmentation(config, chain),
             normaliser=normaliser,
             history=windows.history if windows else 0,
             meshes=chains.has_mesh(chain),
+            traits=model.traits() if skips_rims and behaviour.patches_of_domain else None,
         )
     shard = plugins.load(config.replay.use, "replay.use") if sampler else None
     if shard and "sampler" not in (plugins.parameters_of(shard) or ()):

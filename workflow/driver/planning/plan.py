@@ -38,7 +38,7 @@ from workflow.driver.planning.chain_defaults import (
     with_chain_defaults,
     with_source_defaults,
 )
-from workflow.driver.planning.pretrained import adapt_to_pretrained
+from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields
 from workflow.driver.planning.recipe import with_learning_rate
 from workflow.driver.planning.rules import RULES, accepts_count, build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length
@@ -142,6 +142,11 @@ class Plan:
     def cut(self) -> Callable[[Sample], Sample] | None:
         """Gives a validation sample the size that `replay.augment` gives those of training."""
         return getattr(self.sampler, "cut", None)
+
+    @property
+    def cuts_domain(self) -> bool:
+        """Whether the samples are patches for a model of the whole domain."""
+        return getattr(self.sampler, "cuts_domain", False)
 
     @property
     def boxes_read(self) -> int | None:
@@ -378,8 +383,18 @@ def with_behaviour(built: Plan, behaviour: Behaviour) -> Plan:
         replay = config.replay.model_copy(update={"recent": config.replay.least_recent})
         config = config.model_copy(update={"replay": replay})
     built = replace(built, behaviour=behaviour, config=config)
-    if behaviour.keeps_pretrained_statistics:
-        return built
+    if config.replay.augment and not behaviour.patches_of_domain:
+        sampler = build_sampler(config, built.model, built.normaliser, built.chain, behaviour)
+        built = replace(built, sampler=sampler)
+    if not behaviour.keeps_pretrained_statistics:
+        built = _with_own_statistics(built)
+    if not behaviour.inner_changes:
+        built = replace(built, model=with_fields(built.model, inner_changes=False))
+    return built
+
+
+def _with_own_statistics(built: Plan) -> Plan:
+    config = built.config
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     own = adapt_to_pretrained(build_model(config, built.chain), normaliser, by_default=False)
     return replace(built, model=own.model, normaliser=own.normaliser, moments=own.moments)

@@ -54,6 +54,8 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         source = pretrained_facts(path)
     if source is not None:
         model = with_fields(model, network_seed=source["network_seed"])
+        if source["model"].get("predict_change") and not source["model"].get("inner_changes"):
+            model = with_fields(model, inner_changes=False)
         fixed = (source["normaliser"] or {}).get("fixed")
         wants_them = ModelAttributes(model).init_strict if asked is None else asked
         if fixed and wants_them and getattr(normaliser, "fixed", None) == {}:

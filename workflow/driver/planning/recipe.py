@@ -6,7 +6,7 @@ import logging
 from typing import Any
 
 from workflow import plugins
-from workflow.abilities.model_abilities import UNET, ModelAttributes
+from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import TakesOwnOutput, supports
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
@@ -18,7 +18,6 @@ RELATIVE_NOISE = 4
 AUTO = "auto"
 KEY = "learners.optimizer.lr"
 SOAP = "learners.components.soap:Soap"
-RATES = {UNET: 0.08, "learners.graph_network:GraphNetwork": 0.03}
 OTHER_RATE = 0.01  # a transformer collapses at the rate of the U-Net
 PRETRAINED_RATE = 0.002
 FULL_BATCH = 8  # with smaller batches, the full rate spoils the rollouts of a U-Net
@@ -52,8 +51,9 @@ def _recommended_rate(config: Config, model: Any) -> float:
     attributes = ModelAttributes(model)
     if attributes.init_from:
         return PRETRAINED_RATE if attributes.init_strict else OTHER_RATE  # some layers may be new
-    rate = RATES.get(attributes.network, OTHER_RATE)
-    if attributes.network == UNET and supports(model, TakesOwnOutput) and model.input_frames:
+    traits = attributes.traits
+    rate = traits.learning_rate or OTHER_RATE
+    if traits.rate_follows_batch and supports(model, TakesOwnOutput) and model.input_frames:
         return rate * min(1, config.replay.batch_size / FULL_BATCH)
     return rate
 

@@ -1,0 +1,1 @@
+"""One simulation that is too large to store."""

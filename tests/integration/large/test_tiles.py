@@ -1,0 +1,154 @@
+"""A prediction in tiles is that of the whole grid, and only a local network gets tiles."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+
+import billow
+from learners.supervised import Supervised
+from learners.unet import UNet
+from workflow.arrays import locality
+
+
+@pytest.fixture(autouse=True)
+def small_tiles(monkeypatch):
+    monkeypatch.setattr(locality, "FEWEST_CELLS", 64)
+    monkeypatch.setattr(locality, "SIDE_IN_HALOS", 3)
+
+
+class Around(nn.Module):
+    """A convolution, and a function of its result."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.conv = nn.Conv2d(2, 2, 3, padding=1)
+        self.function = function
+
+    def forward(self, x):
+        return self.function(self.conv(x))
+
+
+class TwoGrids(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.coarse, self.fine = nn.Conv2d(2, 2, 3, padding=1), nn.Conv2d(2, 2, 5, padding=2)
+
+    def forward(self, coarse, fine, scale):
+        refined = nn.functional.interpolate(self.coarse(coarse), scale_factor=3)
+        return self.fine(refined + fine) * scale[..., None, None]
+
+
+def convolutions(mode="zeros", dilation=1):
+    def conv():
+        return nn.Conv2d(2, 2, 3, padding=dilation, dilation=dilation, padding_mode=mode)
+
+    return nn.Sequential(conv(), nn.ReLU(inplace=True), conv())
+
+
+def predictions(network, *inputs, **options):
+    """Return the prediction without and with gradients, and the most cells of the first's calls."""
+    torch.manual_seed(0)
+    names = ("input", "second", "third")[: len(inputs)]
+    model = Supervised(network=network, inputs=names, **options)
+    built = model.build().eval()
+    for parameter in built.parameters():
+        nn.init.normal_(parameter, std=0.3)
+    arrays = {name: torch.randn(shape) for name, shape in zip(names, inputs, strict=True)}
+    whole = model.predict(built, arrays)["target"].detach()
+    with torch.no_grad():
+        model.predict(built, arrays)  # which measures the reach
+        sizes = []
+        built.register_forward_pre_hook(lambda _, x: sizes.append(math.prod(x[0].shape[2:])))
+        return model.predict(built, arrays)["target"], whole, max(sizes)
+
+
+def assert_equal(tiled, whole):
+    torch.testing.assert_close(tiled, whole, rtol=0, atol=2e-5 * float(whole.std()))
+
+
+@pytest.mark.parametrize(
+    ("grid", "periodic"),
+    [
+        ((1001,), True),
+        ((96, 100), True),
+        ((97, 102), True),
+        ((99, 101), False),
+        ((70, 131), [True, False]),
+        ((5, 300), [False, True]),
+        ((5, 110, 122), [True, False, True]),
+    ],
+)
+def test_a_unet_keeps_its_seams_its_walls_and_its_integrals(grid, periodic):
+    network = UNet(2, dimensions=len(grid), width=2, periodic=periodic)
+    tiled, whole, cells = predictions(network, (2, 2, *grid), conserved=(1,), input_frames=1)
+    assert cells < math.prod(grid) / 1.4
+    assert_equal(tiled, whole)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        convolutions,
+        lambda: convolutions("circular"),
+        lambda: convolutions("reflect", dilation=3),
+        lambda: nn.Conv2d(2, 3, 1),
+        lambda: nn.Sequential(nn.Conv2d(2, 2, 3, padding=1), nn.BatchNorm2d(2), nn.Dropout()),
+        lambda: nn.Sequential(nn.Conv2d(2, 32, 4, stride=4), nn.PixelShuffle(4)),
+        lambda: nn.Sequential(nn.Upsample(scale_factor=2, mode="bilinear"), convolutions()),
+        lambda: nn.Sequential(UNet(2, width=2, periodic=True), convolutions("circular")),
+        lambda: Around(lambda x: x.roll(7, -1)),
+    ],
+    ids=[
+        "zeros",
+        "circular",
+        "dilated",
+        "pointwise",
+        "normalised",
+        "patchify",
+        "finer",
+        "wrapped",
+        "shift",
+    ],
+)
+def test_the_reach_of_a_users_network_is_measured(make):
+    tiled, whole, cells = predictions(make(), (1, 2, 132, 152))
+    assert cells < 132 * 152 / 1.4
+    assert_equal(tiled, whole)
+
+
+def test_fields_on_two_grids_and_a_vector_are_divided_together():
+    tiled, whole, cells = predictions(TwoGrids(), (2, 2, 64, 70), (2, 2, 192, 210), (2, 2))
+    assert cells < 64 * 70 / 1.4
+    assert_equal(tiled, whole)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda x: x - x.mean((2, 3), keepdim=True),
+        lambda x: nn.functional.group_norm(x, 1),
+        lambda x: torch.fft.irfft2(torch.fft.rfft2(x)[..., :9], x.shape[2:]),
+        lambda x: x + torch.linspace(0, 1, x.shape[-1]),
+        lambda x: x.diff(dim=-1, append=x[..., -1:]) * x.shape[-1],
+        lambda x: x.reshape(1, 2, 132, 152),
+        lambda x: x[..., 2:-2, 2:-2],
+        lambda x: x.flip(-1),
+        lambda x: x.mean((2, 3)),
+    ],
+    ids=["mean", "norm", "spectral", "position", "size", "fixed", "smaller", "mirror", "numbers"],
+)
+def test_any_other_network_gives_the_result_of_the_whole_grid(function):
+    tiled, whole, _ = predictions(Around(function), (1, 2, 132, 152))
+    assert_equal(tiled, whole)
+
+
+@pytest.mark.parametrize(("reach", "is_wrong"), [(0, True), (math.inf, False)])
+def test_a_declared_reach_is_checked_and_can_forbid_tiles(reach, is_wrong, caplog):
+    network = convolutions(dilation=2)
+    network.traits = billow.NetworkTraits(reach=reach)
+    tiled, whole, cells = predictions(network, (1, 2, 60, 60))
+    assert_equal(tiled, whole)
+    assert cells == 60 * 60
+    assert caplog.text.count("sees further than its traits declare") == is_wrong

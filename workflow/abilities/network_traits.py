@@ -1,0 +1,90 @@
+"""What a network declares about itself. Needs no PyTorch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from workflow.errors import ConfigError
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkTraits:
+    """The value of a module's optional attribute `traits`.
+
+    Attributes:
+        adds_input: Whether the output is the latest input frame plus a correction. With
+            `predict_change`, Billow sets the module's own `adds_input` to False, and its traits
+            must then follow.
+        learning_rate: That of `Soap` for `lr: auto`, with new weights and batches of 8 or more.
+        rate_follows_batch: Whether rollouts need a rate in proportion to a smaller batch.
+        reach: An output cell depends only on input cells up to this many away. With None, that
+            is measured. With `math.inf`, a large grid is never divided into tiles.
+        stride: Shifting the input by a multiple of so many cells only shifts the output.
+        periodic: Whether the network wraps around all axes, or around each, in array order.
+        takes_periodic: Whether `forward` has a keyword `periodic`, with a flag for each axis. A
+            patch is then not wrapped around the axes along which it was cut.
+    """
+
+    adds_input: bool = False
+    learning_rate: float | None = None
+    rate_follows_batch: bool = False
+    reach: float | None = None
+    stride: int = 1
+    periodic: bool | Sequence[bool] | None = None
+    takes_periodic: bool = False
+
+    def __post_init__(self) -> None:
+        if not ((self.reach or 0) >= 0 and self.stride >= 1):
+            raise ConfigError(
+                "NetworkTraits needs a reach of 0 or more and a stride of 1 or more, got "
+                f"{self.reach} and {self.stride}."
+            )
+        if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
+            raise ConfigError(
+                f"NetworkTraits.learning_rate must be positive, got {self.learning_rate}."
+            )
+
+    def periodic_axes(self, dimensions: int) -> list[bool]:
+        """Return one flag for each axis of a grid."""
+        if isinstance(self.periodic, Sequence) and len(self.periodic) == dimensions:
+            return [*map(bool, self.periodic)]
+        return [self.periodic is True] * dimensions
+
+
+def declared_by(module: Any) -> NetworkTraits | None:
+    """Return a module's own traits."""
+    traits = getattr(module, "traits", None)
+    return traits if isinstance(traits, NetworkTraits) else None
+
+
+def traits_of(network: Any) -> NetworkTraits:
+    """Return the traits of a network, or what follows from those of its modules.
+
+    The layers around a module may see further than it does, so its reach does not carry over.
+    """
+    if own := declared_by(network):
+        return own
+    declaring = [module for module in network.modules() if declared_by(module)]
+    if not declaring:
+        return NetworkTraits(periodic=_pads_circularly(network) or None)
+    inner = [module.traits for module in declaring]
+    first = inner[0]
+    has_other_weights = _count_weights(declaring[0]) < _count_weights(network) / 2
+    return NetworkTraits(
+        adds_input=any(one.adds_input for one in inner),
+        learning_rate=None if has_other_weights else first.learning_rate,
+        rate_follows_batch=first.rate_follows_batch and not has_other_weights,
+        periodic=first.periodic if all(one.periodic == first.periodic for one in inner) else None,
+    )
+
+
+def _pads_circularly(network: Any) -> bool:
+    return any(getattr(one, "padding_mode", "") == "circular" for one in network.modules())
+
+
+def _count_weights(module: Any) -> int:
+    """A lazy parameter has no size yet, and its `data` is empty."""
+    return sum(parameter.data.numel() for parameter in module.parameters())
