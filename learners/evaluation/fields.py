@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ import numpy as np
 from learners.networks import load_network
 from learners.surrogate import Surrogate
 from workflow.abilities.context_arrays import context_of
+from workflow.arrays import locality
 from workflow.contract import DataContract
 from workflow.errors import DataError
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
@@ -40,6 +42,7 @@ from workflow.windows.steps import INPUT, POSITIONS
 
 Arrays = Mapping[str, Array]
 SHOWN_STEPS = 8
+CORNER = 32  # cells along each axis
 TRIAL_DRAWS = 8  # that tell whether a model is stochastic
 
 
@@ -71,15 +74,36 @@ class SamplePredictor:
         return np.asarray(self.predict_batch([arrays])[0])
 
     def predict_batch(self, samples: Sequence[Arrays]) -> Array:
-        batch = {name: np.stack([arrays[name] for arrays in samples]) for name in self._inputs}
+        batch = {name: _stacked([arrays[name] for arrays in samples]) for name in self._inputs}
         with self._surrogate.seeded(int(self._rng.integers(2**62))):
             outputs = self._surrogate.results("predict", batch)
         return np.asarray(outputs[self._target])
 
     def is_stochastic(self, arrays: Arrays) -> bool:
         """Return whether the predictions for a sample differ by more than rounding."""
+        with suppress(Exception):  # a network for one grid refuses others in its own way
+            if corner := _corner(arrays, self._target):
+                return self._draws_differ(corner)
+        return self._draws_differ(arrays)
+
+    def _draws_differ(self, arrays: Arrays) -> bool:
         draws = np.stack([self(arrays) for _ in range(TRIAL_DRAWS)])
         return draws_differ(draws, arrays[self._target])
+
+
+def _corner(arrays: Arrays, target: str) -> Arrays | None:
+    """Return a small part of a sample on a large grid, for trials."""
+    fields = {name: a for name, a in arrays.items() if a.ndim == arrays[target].ndim > 1}
+    grid = locality.coarsest_grid([a.shape[1:] for a in fields.values()]) if fields else None
+    if grid is None or math.prod(grid) <= locality.FEWEST_CELLS or POSITIONS in arrays:
+        return None
+    cells = [np.arange(min(length, CORNER)) for length in grid]
+    return {**arrays, **{n: a[locality.index_of(cells, grid, a.shape)] for n, a in fields.items()}}
+
+
+def _stacked(arrays: Sequence[Array]) -> Array:
+    """Like `np.stack`, without a copy of a single array."""
+    return np.asarray(arrays[0])[None] if len(arrays) == 1 else np.stack(arrays)
 
 
 class MeanLosses:
@@ -92,6 +116,12 @@ class MeanLosses:
 
     def is_needed(self, arrays: Arrays) -> bool:
         """Return whether the output for a sample has another shape than its target."""
+        with suppress(Exception):  # see `is_stochastic`
+            if (corner := _corner(arrays, self._target)) and not self._has_other_shape(corner):
+                return False
+        return self._has_other_shape(arrays)
+
+    def _has_other_shape(self, arrays: Arrays) -> bool:
         inputs = {name: arrays[name][None] for name in self._needs if name != self._target}
         output = self._surrogate.predict_normalised(inputs)[self._target]
         return tuple(output.shape[1:]) != arrays[self._target].shape
@@ -118,7 +148,7 @@ class _Example(NamedTuple):
     steps: int
     error: float
     channel: int  # that with the largest error
-    truth: Array
+    truth: Array  # of that channel
     prediction: Array
     origin: Origin | None
 
@@ -192,7 +222,7 @@ class FieldEvaluation:
         """
         truth = arrays[self._target]
         inputs = {name: array for name, array in arrays.items() if name != self._target}
-        prediction = np.stack([self._predict(inputs) for _ in range(self._draws)])
+        prediction = _stacked([self._predict(inputs) for _ in range(self._draws)])
         if prediction.shape[1:] != truth.shape:
             raise DataError(
                 f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
@@ -254,6 +284,7 @@ class FieldEvaluation:
     def _offer_example(self, steps: int, errors: Array, truth: Array, prediction: Array) -> None:
         errors = np.where(np.isnan(errors), 0, errors)
         channel = int(errors.argmax())
+        truth, prediction = (np.atleast_2d(field)[channel].copy() for field in (truth, prediction))
         new = _Example(steps, float(errors.sum()), channel, truth, prediction, self._origin)
         old = self._example
         if old is None or (new.steps, new.error) >= (old.steps, old.error):
@@ -338,8 +369,8 @@ class FieldEvaluation:
             curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()
-        truth = np.atleast_2d(example.truth)[example.channel]
-        prediction = masked_like(truth, np.atleast_2d(example.prediction)[example.channel])
+        truth = example.truth
+        prediction = masked_like(truth, example.prediction)
         what = "prediction"
         if self._history:
             what = "one step" if example.steps == 1 else f"rollout of {example.steps} steps"

@@ -27,6 +27,7 @@ QUIET = 0.03  # of the typical difference or change; with less, nothing has reac
 EQUAL = 0.15  # a jump below this share of those beside it shows a symmetry, not a neighbour
 KEPT, CHANGED = 3e-4, 1e-3  # the change of a mean, over the RMS change of the cells
 ROUNDING = 2.0**-23  # of float32, in which many solvers compute whatever they write
+BLOCK = 2**18  # cells that are converted to float64 at once
 
 Change = tuple[Array, Array]  # an earlier and a later frame of one simulation
 
@@ -51,13 +52,16 @@ def find_periodicity(frames: Sequence[Array], axis: int) -> Finding:
     """Judge one axis of the grid. One channel that breaks at the seam outweighs all others."""
     if frames[0].shape[1 + axis] < MIN_CELLS:
         return Finding(None, f"it has fewer than {MIN_CELLS} cells")
-    channels = np.stack([_lines(frame, axis) for frame in frames], axis=1)
+    channels = np.stack([lines_along(frame, axis) for frame in frames], axis=1)
     findings = [_judge_seam(lines) for lines in channels]
     return min(findings, key=lambda finding: [False, True, None].index(finding.holds))
 
 
-def _lines(frame: Array, axis: int) -> Array:
-    """Return some lines of cells along an axis, (channels, lines, cells)."""
+def lines_along(frame: Array, axis: int) -> Array:
+    """Return some lines of cells along an axis, (channels, lines, cells).
+
+    As a field, they give the same findings about their last axis.
+    """
     moved = np.moveaxis(frame, 1 + axis, -1)[:, None]
     across = moved.shape[1:-1]
     count = math.prod(across)
@@ -132,18 +136,32 @@ def _edges_correlate(lines: Array) -> bool:
     return bool(across > max(0.1, by_chance, 0.8 * min(before, after)))
 
 
-@np.errstate(all="ignore")
 def find_conservation(changes: Sequence[Change], channel: int) -> Finding:
     """Judge the sum of a channel over its valid cells."""
-    ratios = []
-    for earlier, later in changes:
-        change = later[channel].astype(np.float64) - earlier[channel]
-        size = _rms(change)
-        rounding = 4 * ROUNDING * _rms(later[channel]) / math.sqrt(change.size)
-        drift = abs(float(_mean(change)))
-        is_resolved = rounding < KEPT * size or drift > 100 * rounding
-        if size > 0 and is_resolved:
-            ratios.append(drift / size)
+    return judge_drifts([relative_drift(a[channel], b[channel]) for a, b in changes])
+
+
+@np.errstate(all="ignore")
+def relative_drift(earlier: Array, later: Array) -> float | None:
+    """Return the change of a field's mean over that of its cells, unless rounding hides it."""
+    earlier, later = earlier.reshape(-1), later.reshape(-1)
+    sums = np.zeros(4)
+    for first in range(0, later.size, BLOCK):
+        values = later[first : first + BLOCK].astype(np.float64)
+        change = values - earlier[first : first + BLOCK]
+        valid = ~np.isnan(change)
+        values, change = values[valid], change[valid]
+        sums += np.array([len(change), change.sum(), change @ change, values @ values])
+    drift, squared_change, squared_value = sums[1:] / sums[0]
+    size = math.sqrt(squared_change)
+    rounding = 4 * ROUNDING * math.sqrt(squared_value / later.size)
+    is_resolved = rounding < KEPT * size or abs(drift) > 100 * rounding
+    return abs(drift) / size if size > 0 and is_resolved else None
+
+
+def judge_drifts(drifts: Sequence[float | None]) -> Finding:
+    """Judge a channel by its `relative_drift` in some steps."""
+    ratios = [drift for drift in drifts if drift is not None]
     if not ratios:
         return Finding(None, "it hardly changes")
     ratio = float(np.mean(ratios))
@@ -158,14 +176,10 @@ def reaches_edges(changes: Sequence[Change], axis: int) -> bool:
     """Return whether a field changes at both ends of an axis. Until then, an outflow is hidden."""
     reached = np.zeros(2, bool)
     for earlier, later in changes:
-        squares = _mean(np.square(_lines(later, axis) - _lines(earlier, axis)), axis=1)
+        squares = _mean(np.square(lines_along(later, axis) - lines_along(earlier, axis)), axis=1)
         ends = squares[:, [0, -1]] / _mean(squares, axis=1)[:, None]
         reached |= (ends > QUIET**2).any(axis=0)
     return bool(reached.all())
-
-
-def _rms(values: Array) -> float:
-    return math.sqrt(_mean(np.square(values, dtype=np.float64)))
 
 
 def _mean(values: Array, axis: int | tuple[int, ...] | None = None) -> Array:

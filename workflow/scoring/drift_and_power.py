@@ -23,10 +23,13 @@ LEGEND = (
 
 def integral_drift(prediction: Array, truth: Array, weights: Array | None) -> Array:
     """Return |integral of the error| / integral of |truth| over the valid cells, by channel."""
-    sizes = np.nan_to_num(np.broadcast_to(1.0 if weights is None else weights, truth.shape))
-    total = functools.partial(np.sum, axis=tuple(range(1, truth.ndim)), where=~np.isnan(truth))
-    error = np.abs(total((prediction.astype(np.float64) - truth) * sizes))
-    magnitude = total(np.abs(truth, dtype=np.float64) * sizes)
+    sizes = np.nan_to_num(1.0 if weights is None else weights)
+    sums = []
+    for own, true in zip(prediction, truth, strict=True):  # which bounds the memory
+        total = functools.partial(np.sum, where=~np.isnan(true))
+        error = total((own.astype(np.float64) - true) * sizes)
+        sums.append([abs(error), total(np.abs(true, dtype=np.float64) * sizes)])
+    error, magnitude = np.transpose(sums)
     return np.where(magnitude > 0, np.where(np.isnan(error), np.inf, error) / magnitude, np.nan)
 
 
@@ -37,18 +40,20 @@ def band_power(field: Array, valid: Array, periodic: Sequence[bool]) -> Array:
     to all bands. Invalid cells count as the mean.
     """
     grid = field.shape[1:]
-    axes = tuple(range(1, field.ndim))
-    total = field.sum(axes, np.float64, keepdims=True, where=valid)
-    centred = np.where(valid, field - total / valid.sum(axes, keepdims=True), 0)
-    windows = [
-        np.ones(cells) if wraps else np.hanning(cells + 2)[1:-1]
-        for cells, wraps in zip(grid, periodic, strict=True)
-    ]
-    centred *= functools.reduce(np.multiply.outer, windows)
-    power = np.square(np.abs(np.fft.fftn(centred, axes=axes, norm="forward")))
-    squares = functools.reduce(np.add.outer, [np.fft.fftfreq(cells) ** 2 for cells in grid])
-    band = np.digitize(squares, [(1 + 1e-9) / cells**2 for cells in SHORTEST_CELLS])
-    return np.array([power[:, band == i].sum(axis=1) for i in range(len(BANDS))])
+    frequencies = [*map(np.fft.fftfreq, grid[:-1]), np.fft.rfftfreq(grid[-1])]
+    squares = functools.reduce(np.add.outer, [np.square(own) for own in frequencies])
+    band = np.digitize(squares, [(1 + 1e-9) / cells**2 for cells in SHORTEST_CELLS]).ravel()
+    mirrored = np.where(frequencies[-1] % 0.5 > 0, 2, 1)  # of the half that rfftn leaves out
+    powers = []
+    for values, counted in zip(field, valid, strict=True):
+        mean = values.sum(dtype=np.float64, where=counted) / counted.sum()
+        centred = np.where(counted, values - mean, 0)
+        for axis in np.flatnonzero(np.logical_not(periodic)):
+            window = np.hanning(grid[axis] + 2)[1:-1]
+            centred *= window.reshape(-1, *[1] * (len(grid) - 1 - axis))
+        power = np.square(np.abs(np.fft.rfftn(centred, norm="forward"))) * mirrored
+        powers.append(np.bincount(band, power.ravel(), len(BANDS)))
+    return np.transpose(powers)
 
 
 class DriftAndPower:

@@ -17,7 +17,10 @@ ROUNDINGS = 32  # the least spread to divide by, in units of rounding
 FLOOR = 0.01
 SAME_DRAW = 1e-5  # of the target's standard deviation, for kernels whose rounding varies
 ENSEMBLE_COLUMNS = ("crps", "spread", "mean_error")
+BLOCK = 2**18  # values that are converted to float64 at once
 LEVEL_CONTRAST = 10.0  # a field's spread over that of a quiet level, from which it hides that level
+
+ByBlock = Callable[[slice], Array]  # returns some columns of all rows, in float64
 
 
 class Cells(NamedTuple):
@@ -48,16 +51,20 @@ class TrueField:
     def __init__(self, truth: Array, cells: Cells = EQUAL_CELLS) -> None:
         self._channels = len(truth) if truth.ndim > 1 else 1
         levels = truth.shape[1] if cells.by_level else 1
-        self._rows = truth.reshape(self._channels * levels, -1).astype(np.float64)
-        invalid = np.isnan(self._rows)
-        self._weights = None  # each row's sum to 1
-        if cells.weights is not None or invalid.any():
-            weights = np.broadcast_to(1.0 if cells.weights is None else cells.weights, truth.shape)
-            weights = np.where(invalid, 0, np.nan_to_num(weights.reshape(invalid.shape)))
-            totals = weights.sum(axis=1, keepdims=True, dtype=np.float64)
-            self._weights = weights / np.where(totals > 0, totals, 1)
-        self._centre = self._mean(self._rows)[:, None]
-        self._spread = self._rms(self._rows - self._centre)
+        self._rows = truth.reshape(self._channels * levels, -1)
+        step = max(1, BLOCK // len(self._rows))
+        self._blocks = [slice(i, i + step) for i in range(0, self._rows.shape[1], step)]
+        self._sizes = None  # of the cells in each level
+        if cells.weights is not None:
+            grid = truth.shape[1:] or truth.shape
+            self._sizes = np.nan_to_num(np.broadcast_to(cells.weights, grid)).reshape(levels, -1)
+        self._has_weights = cells.weights is not None or bool(np.isnan(truth).any())
+        self._totals = np.full(len(self._rows), float(self._rows.shape[1]))
+        if self._has_weights:
+            totals = np.sum([self._weights(block).sum(axis=1) for block in self._blocks], axis=0)
+            self._totals = np.where(totals > 0, totals, 1)
+        self._centre = self._mean(self._truth)[:, None]
+        self._spread = self._rms(lambda block: self._truth(block) - self._centre)
         rounding = DOUBLE_ROUNDING if truth.dtype == np.float64 else ROUNDING
         self._rounding = rounding * np.abs(self._centre[:, 0])
         self._spread[self._spread <= self._rounding] = np.nan
@@ -69,39 +76,53 @@ class TrueField:
 
     def vrmse(self, prediction: Array) -> Array:
         """Return the RMS error."""
-        return self._relative(self._rms(self._errors(prediction)))
+        return self._relative(self._rms(self._errors_of(prediction)))
 
     def crps(self, draws: Array) -> Array:
         """Return the mean CRPS of draws (draws, channels, *grid); of one, its absolute error."""
-        errors = np.stack([self._errors(draw) for draw in draws])
-        return self._relative(self._mean(crps(errors, np.zeros(()))))
+        each = [*map(self._errors_of, draws)]
+
+        def of_cells(block: slice) -> Array:
+            return crps(np.stack([errors(block) for errors in each]), np.zeros(()))
+
+        return self._relative(self._mean(of_cells))
 
     def spread(self, draws: Array) -> Array:
         """Return the RMS spread of draws, corrected for their number.
 
         It equals the error of their mean if the truth behaves like another draw.
         """
-        count = len(draws)
-        spread = draws.std(axis=0, ddof=1, dtype=np.float64) * math.sqrt((count + 1) / count)
-        return self._relative(self._rms(spread.reshape(self._rows.shape)))
+        rows = draws.reshape(len(draws), *self._rows.shape)
+        spread = self._rms(lambda block: rows[..., block].std(axis=0, ddof=1, dtype=np.float64))
+        return self._relative(spread * math.sqrt((len(draws) + 1) / len(draws)))
 
     def spatial_mean(self) -> Array:
         """Return the prediction that is uniform at the true mean."""
         return np.broadcast_to(self._centre, self._rows.shape)
 
-    def _errors(self, prediction: Array) -> Array:
-        return np.asarray(prediction.reshape(self._rows.shape) - self._rows)
+    def _truth(self, block: slice) -> Array:
+        return self._rows[:, block].astype(np.float64)
 
-    def _mean(self, rows: Array) -> Array:
-        if self._weights is None:
-            return np.asarray(rows.mean(axis=1))
-        counted = np.where(self._weights > 0, rows, 0)
-        return np.asarray(np.einsum("ij,ij->i", counted, self._weights))
+    def _errors_of(self, prediction: Array) -> ByBlock:
+        rows = prediction.reshape(self._rows.shape)
+        return lambda block: rows[:, block] - self._truth(block)
 
-    def _rms(self, rows: Array) -> Array:
-        if self._weights is None:
-            return np.asarray(np.sqrt(np.einsum("ij,ij->i", rows, rows) / rows.shape[1]))
-        return np.asarray(np.sqrt(self._mean(np.square(rows))))
+    def _weights(self, block: slice) -> Array:
+        sizes = 1.0 if self._sizes is None else np.tile(self._sizes[:, block], (self._channels, 1))
+        return np.where(np.isnan(self._rows[:, block]), 0, sizes).astype(np.float64)
+
+    def _mean(self, values: ByBlock) -> Array:
+        total = np.zeros(len(self._rows))
+        for block in self._blocks:
+            if self._has_weights:
+                weights = self._weights(block)
+                total += np.einsum("ij,ij->i", np.where(weights > 0, values(block), 0), weights)
+            else:
+                total += values(block).sum(axis=1)
+        return np.asarray(total / self._totals)
+
+    def _rms(self, values: ByBlock) -> Array:
+        return np.asarray(np.sqrt(self._mean(lambda block: np.square(values(block)))))
 
     def _relative(self, errors: Array) -> Array:
         """Divide each row's error by its spread, and average over a channel's levels."""

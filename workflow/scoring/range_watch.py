@@ -43,7 +43,9 @@ class RangeWatch:
 
     def add_prediction(self, step: int, fields: Array, starts: Array) -> None:
         """Take a step (rollouts, channels, *grid). Cells count if they were valid at the start."""
-        counted = np.where(np.isnan(starts), np.nan, np.where(np.isnan(fields), np.inf, fields))
+        counted = fields
+        if np.isnan(starts).any() or np.isnan(fields).any():
+            counted = np.where(np.isnan(starts), np.nan, np.where(np.isnan(fields), np.inf, fields))
         extremes = _extremes(counted.swapaxes(0, 1))
         self._predicted[step] = _spanning(extremes, self._predicted.get(step))
 

@@ -37,6 +37,8 @@ PredictMany = Callable[[Sequence[Arrays], Array], Array]
 BEYOND = 10  # the length of a rollout, over that of the data that it is compared with
 SHORTEST = 100  # steps, however short that data is
 COMPARED = 4  # rollouts at least, which a single simulation provides by several starts
+LARGE_CELLS, CELL_STEPS = 2**16, 2**25  # a larger grid gets so many cells times steps
+OF_LARGE_GRID = "Rollouts of so large a grid end with the data, unless --rollout gives their steps."
 OUT_OF_TIME = "The time for rollouts ended before the data did; `billow evaluate` has no limit."
 OF_FORCING = "Rollouts end with the data, because their given inputs after it are unknown."
 OF_TREND = "The data still grows at its end, so its range was extended at the same rate."
@@ -181,8 +183,12 @@ class RolloutEvaluator:
         self._running[trajectory] = running
         return [self._score(one, truth, cells, trajectory) for one in running]
 
+    def note(self, sentence: str) -> None:
+        """Add to the verdict's notes."""
+        self._notes.append(sentence)
+
     def note_lack_of_time(self) -> None:
-        self._notes.append(OUT_OF_TIME)
+        self.note(OUT_OF_TIME)
 
     def conclude(
         self,
@@ -191,7 +197,10 @@ class RolloutEvaluator:
         steps: int | None = None,
         clock: Clock = NO_LIMIT,
     ) -> RolloutFindings:
-        """Go beyond the data, for so many steps or by default `BEYOND` times its length."""
+        """Go beyond the data, for so many steps or by default `BEYOND` times its length.
+
+        A large grid gets fewer by default, and only one rollout.
+        """
         for one in [*self._last_scored]:
             self._examine(one)
         errors = [
@@ -203,7 +212,14 @@ class RolloutEvaluator:
         if self._forcing.is_steady:
             length = steps or min(FURTHEST, max(SHORTEST, BEYOND * max(self._errors)))
             followed = self._watch.steps
-            count, reached = self._go_beyond_data(length, clock, symptoms)
+            states = self._states.alike()
+            cells = math.prod(states[0].truth.shape[1:])
+            if cells > LARGE_CELLS and steps is None and clock is NO_LIMIT:
+                states, length = states[:1], min(length, CELL_STEPS // cells)
+                if length < max(SHORTEST // 2, followed):
+                    length = 0
+                    self.note(OF_LARGE_GRID)
+            count, reached = self._go_beyond_data(states, length, clock, symptoms)
             is_decisive = reached >= followed or self._watch.first_outside() == reached
             tried = count if is_decisive else tried
         else:
@@ -226,9 +242,10 @@ class RolloutEvaluator:
         )
         return RolloutFindings(verdict, errors, frozenset(symptoms))
 
-    def _go_beyond_data(self, length: int, clock: Clock, symptoms: set[Symptom]) -> tuple[int, int]:
+    def _go_beyond_data(
+        self, states: Sequence[State], length: int, clock: Clock, symptoms: set[Symptom]
+    ) -> tuple[int, int]:
         """Advance stored states as one batch, and return how many have taken how many steps."""
-        states = self._states.alike()
         affordable = clock.left_s() / self._call_s / 4 if math.isfinite(self._call_s) else math.inf
         states = states[: max(1, int(min(len(states), affordable)))]
         end = self._history * len(states[0].truth)

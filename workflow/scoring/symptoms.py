@@ -22,11 +22,10 @@ class Symptom(StrEnum):
 
 def symptoms_of(prediction: Array, truth: Array) -> set[Symptom]:
     """Examine the channel of a prediction (channels, *grid) that has the largest relative error."""
-    rows = np.square(prediction - truth, dtype=np.float64).reshape(len(truth), -1)
-    if np.isnan(rows).all(axis=1).any():
+    if any(np.isnan(own - true).all() for own, true in zip(prediction, truth, strict=True)):
         return set()
-    spreads = np.nanvar(truth.reshape(rows.shape), axis=1)
-    channel = int(np.nan_to_num(np.nanmean(rows, axis=1) / spreads, posinf=0).argmax())
+    relative = [*map(_relative_error, prediction, truth)]
+    channel = int(np.nan_to_num(relative, posinf=0).argmax())
     error = prediction[channel].astype(np.float64) - truth[channel]
     found = {Symptom.ROUGHNESS} if is_rougher(prediction[channel], truth[channel]) else set()
     if np.nanmean(error) ** 2 > DRIFT_SHARE**2 * np.nanmean(error**2):
@@ -37,6 +36,10 @@ def symptoms_of(prediction: Array, truth: Array) -> set[Symptom]:
     if inner.any() and squares[~inner].mean() > EDGE_EXCESS**2 * squares[inner].mean():
         found.add(Symptom.EDGES)
     return found
+
+
+def _relative_error(prediction: Array, truth: Array) -> float:
+    return float(np.nanmean(np.square(prediction - truth, dtype=np.float64)) / np.nanvar(truth))
 
 
 def is_rougher(field: Array, reference: Array) -> bool:

@@ -86,6 +86,8 @@ class Rollout:
         newest = masked_like(self.start, output)
         if self._memory:
             self._frames = self._memory.advance(self._frames, newest)
+        elif self._frames.shape[1] == self._channels:  # saves a copy
+            self._frames = newest
         else:
             self._frames = xp.concatenate([self._frames[:, self._channels :], newest], axis=1)
         self.steps += 1

@@ -70,7 +70,7 @@ def place_steps(samples: Iterable[Sample], spacing: Spacing) -> Iterator[PlacedS
         first, output = sample.iteration, 0
         if key in latest and not spacing.apart:
             before, start, position = latest[key]
-            if outputs := _outputs_between(before, sample, spacing):
+            if outputs := outputs_between(before, sample, spacing):
                 first, output = start, position + outputs
         latest[key] = sample, first, output
         trajectory, steps = (key, first, output % stride), count_steps(sample.arrays, history)
@@ -83,7 +83,8 @@ def place_steps(samples: Iterable[Sample], spacing: Spacing) -> Iterator[PlacedS
                 yield PlacedStep(arrays, key[0], trajectory, position, unseen, sample, is_last)
 
 
-def _outputs_between(earlier: Sample, later: Sample, spacing: Spacing) -> int:
+def outputs_between(earlier: Sample, later: Sample, spacing: Spacing) -> int:
+    """Return how many outputs one sample ends after another, or 0 if that is irregular."""
     step, history = spacing.step, spacing.history
     if step is None:
         return 0
@@ -118,7 +119,8 @@ class SampleRollout:
 
     def __init__(self, inputs: Arrays, prediction: Array, position: int, history: int) -> None:
         self._end = history * prediction.shape[1]  # of the frames in the input
-        frames = inputs[INPUT][None, : self._end].repeat(len(prediction), axis=0)
+        frames = inputs[INPUT][: self._end]
+        frames = np.broadcast_to(frames, (len(prediction), *frames.shape))
         self.rollout = Rollout(frames, history)
         self.rollout.advance(prediction)
         self.prediction = prediction
