@@ -238,6 +238,11 @@ class ReplayConfig(ConfigSection):
         "0.05. Fewer batches per sample are then trained if necessary, which depends on timing. "
         "Ignored if `source.contact` names files.",
     )
+    checkpoint_budget: Annotated[float, Field(ge=0, le=1)] | None = Field(
+        None,
+        description="Fraction of the bytes read that periodic checkpoints may write, such as 0.05. "
+        "They then [leave out large frames](large-simulation.md#the-disk). A stop saves all.",
+    )
     memory_mb: Annotated[float, Field(gt=0, le=MAX_COUNT)] | None = Field(
         None,
         description="MiB of samples that a shard holds in [memory](replay.md#memory); the rest "

@@ -57,8 +57,9 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # the parameters that were frozen or unfrozen, and admits optimizer state that is nested or not
 # finite, and replay files by node; 11 has the moments of the last batch, with the running ones in
 # the resume state, and adds the length of an `auto` schedule and the simulations' spans of time;
-# 12 adds the descriptors of samples. See also `workflow.driver.checkpoints.upgrade`.
-FORMAT = 12
+# 12 adds the descriptors of samples; 13 adds frames that were not saved, the rims of patches, whole
+# held-out outputs and the scores of new ones. See also `workflow.driver.checkpoints.upgrade`.
+FORMAT = 13
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`
@@ -91,6 +92,7 @@ class ResumeState:
     arrays: Mapping[str, Array] = field(default_factory=dict)
     plain: Mapping[str, Any] = field(default_factory=dict)  # JSON-compatible
     on_nodes: Sequence[NodeReplay] = ()  # once written, they are read as part of `arrays`
+    choose: frame_writer.Choice | None = None  # of the stored frames; by default all are saved
 
 
 def write_checkpoint(
@@ -264,7 +266,7 @@ def _write_rest(
     checked = ""
     if large:
         earlier = _newest_frames(torn.parent)
-        locations, checked = frame_writer.write_frames(torn, large, earlier, run_tasks)
+        locations, checked = frame_writer.write_frames(torn, large, earlier, run_tasks, rest.choose)
         (torn / frame_files.INDEX).write_text(_json(frame_files.make_index(large, locations)))
     new = sorted({*torn.iterdir()} - before)
     _on_disk(*new)

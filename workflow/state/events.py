@@ -13,7 +13,8 @@ EVENTS = {
     "checkpoint/damaged": "A resume lost samples, because their stored frames are damaged.",
     "checkpoint/refused": "A checkpoint was not written.",
     "checkpoint/weights": "The weights of the checkpoint in `value` are saved, without the rest.",
-    "checkpoint/written": "The checkpoint in `value` is complete. Training paused for `wait_s`.",
+    "checkpoint/written": "The checkpoint in `value` is complete. Training paused for `wait_s`. "
+    "All checkpoints so far have written `total_bytes`.",
     "cluster/small": "The cluster lacks resources, and the run waits for more nodes.",
     "dataset/step": "`billow.dataset` has prepared the batches of a step.",
     "diagnosis/action": "A remedy was applied to `node`.",
@@ -123,6 +124,8 @@ EVENTS = {
     "transform/leave": "A reader has disconnected.",
     "validation/baselines": "The scores of the model and of its baselines.",
     "validation/members": "The `parameters` and `errors` of each validation member.",
+    "validation/new_outputs": "The scores on an `iteration` before it was trained on, and the "
+    "error of the same weights on `held_out` samples.",
     "validation/rollout": "The VRMSE of `model` and `persistence` after 1, 2, ... steps, with NaN "
     "where there is no sample, and the `verdict`, as `rollout` in summary.json.",
     "validation/remedy": "The final model loses; `why` names the likely remedy.",

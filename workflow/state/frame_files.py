@@ -143,8 +143,13 @@ class FileSource:
 
 @dataclass(frozen=True)
 class LostSource:
-    """The `arrays.stored.Source` of a piece that was missing or damaged in a checkpoint."""
+    """The `arrays.stored.Source` of a piece that was missing or damaged in a checkpoint.
 
+    Attributes:
+        unsaved: Whether the checkpoint's budget had no room for it.
+    """
+
+    unsaved: bool = False
     spills = False
     shard = None
 
@@ -164,7 +169,7 @@ def make_index(arrays: Mapping[str, Any], locations: Mapping[str, Location]) -> 
     pieces = stored.pieces_in(arrays.values())
     return {
         "pieces": {p.id: [p.shape, p.non_finite, p.moments.hex()] for p in pieces},
-        "locations": {p.id: locations[p.id] for p in pieces},
+        "locations": {p.id: locations.get(p.id) for p in pieces},
         "arrays": {
             name: {"shape": a.shape, "dtype": a.dtype.str, "pieces": [p.id for p in a.pieces]}
             for name, a in arrays.items()
@@ -181,6 +186,8 @@ def read_locations(index: Mapping[str, Any], files: Files) -> dict[str, Location
     locations = {}
     for name in index["pieces"]:
         if "locations" in index:
+            if index["locations"][name] is None:  # it was not saved
+                continue
             location = Location(*index["locations"][name])
         else:
             size, crc = files[file_of(name)]
@@ -206,6 +213,8 @@ def read_frames(checkpoint: Path, index: Mapping[str, Any], files: Files) -> dic
         if dtype.kind not in "biufc":
             raise ValueError(f"invalid piece '{name}' of type {dtype}")
         shape, non_finite, moments = index["pieces"][name]
+        if name not in locations:
+            return Piece(name, tuple(shape), LostSource(unsaved=True), non_finite)
         if dtype == np.float64 and locations[name].size == 4 * math.prod(shape):
             dtype = np.dtype(np.float32)
         source = FileSource(checkpoint, name, tuple(shape), dtype.str, locations[name])

@@ -45,6 +45,7 @@ class ShardTask:
 
 
 RunTasks = Callable[[Sequence[ShardTask]], list[Any]]  # returns the results in the given order
+Choice = Callable[[Collection[str]], Collection[str]]  # from the linked pieces to those to write
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,9 +85,13 @@ def run_here(tasks: Sequence[ShardTask]) -> list[Any]:
 
 
 def write_frames(
-    checkpoint: Path, arrays: Mapping[str, Any], earlier: EarlierFrames | None, run: RunTasks
+    checkpoint: Path,
+    arrays: Mapping[str, Any],
+    earlier: EarlierFrames | None,
+    run: RunTasks,
+    choose: Choice | None = None,
 ) -> tuple[dict[str, Location], str]:
-    """Put stored arrays into a new checkpoint folder.
+    """Put stored arrays into a new checkpoint folder. With `choose`, no intact file is rewritten.
 
     Returns:
         The locations by piece ID, and the next `EarlierFrames.checked`.
@@ -97,7 +102,8 @@ def write_frames(
     locations: dict[str, Location] = {}
     checked = ""
     if earlier is not None:
-        files = _limit_files(_reusable_files(earlier, shards), shards, sizes)
+        files = _reusable_files(earlier, shards, 0.0 if choose else MIN_USED_SHARE)
+        files = files if choose else _limit_files(files, shards, sizes)
         damaged, checked = _find_damaged(earlier, files, run)
         for file in (file for file in files if file.id not in damaged):
             with suppress(OSError):  # such as a file system without hard links
@@ -105,9 +111,10 @@ def write_frames(
                 for name, location in file.needed.items():
                     locations[name] = location._replace(shard=shards[name])
     new: dict[int, list[stored.Piece]] = defaultdict(list)
+    wanted = choose(locations) if choose else sizes
     validation_first = sorted(arrays, key=lambda name: not name.startswith("held_out"))
     for piece in stored.pieces_in(arrays[name] for name in validation_first):
-        if piece.id not in locations:
+        if piece.id in wanted and piece.id not in locations:
             new[shards[piece.id]].append(piece)
     tasks = []
     for shard, pieces in new.items():
@@ -156,8 +163,10 @@ def _sizes(arrays: Mapping[str, Any]) -> dict[str, int]:
     }
 
 
-def _reusable_files(earlier: EarlierFrames, shards: Mapping[str, int]) -> list[_EarlierFile]:
-    """Return the earlier files that have their full size and are mostly still needed."""
+def _reusable_files(
+    earlier: EarlierFrames, shards: Mapping[str, int], used_share: float
+) -> list[_EarlierFile]:
+    """Return the earlier files that have their full size, of which a share is still needed."""
     contents: dict[str, dict[str, Location]] = defaultdict(dict)
     for name, location in earlier.locations.items():
         if name in shards:
@@ -176,7 +185,7 @@ def _reusable_files(earlier: EarlierFrames, shards: Mapping[str, int]) -> list[_
             modified=status.st_mtime_ns >= earlier.written_ns,
         )
         whole = all(one.offset + one.size <= status.st_size for one in needed.values())
-        if whole and file.needed_bytes >= MIN_USED_SHARE * status.st_size:
+        if whole and file.needed_bytes >= used_share * status.st_size:
             files.append(file)
     return files
 

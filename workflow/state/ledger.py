@@ -69,6 +69,7 @@ class Balance:
     fates: Mapping[str, int]
     reasons: Mapping[str, int]  # "lost: transform-1: its process died" -> boxes
     open: tuple[str, ...]  # descriptions of discrepancies; empty if the ledger balances
+    unsaved: int = 0  # boxes that left replay in a crash, as no checkpoint had room for them
 
     @property
     def closed(self) -> bool:
@@ -82,6 +83,7 @@ class Balance:
             "drawn": self.drawn,
             "replayed": self.replayed,
             **self.fates,
+            **({"unsaved": self.unsaved} if self.unsaved else {}),
             "reasons": dict(self.reasons),
             "open": list(self.open),
         }
@@ -96,6 +98,7 @@ class Ledger:
     def __init__(self, in_use: int | None = None) -> None:
         self.entries = LedgerEntries()
         self.bytes = ByteCounts()  # of the iterations passed on to training
+        self.unsaved = 0  # see `Balance`
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
         self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()
         self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
@@ -313,6 +316,7 @@ class Ledger:
             fates=dict(fates),
             reasons=dict(reasons),
             open=tuple(wrong),
+            unsaved=self.unsaved,
         )
 
 
@@ -350,6 +354,7 @@ class LedgerTable:
             "boxes": np.empty((0, COLUMNS), np.int64),
             **pages,
             "draws": np.array([entries.drawn, entries.replayed], np.int64),
+            **({"unsaved": np.array(ledger.unsaved, np.int64)} if ledger.unsaved else {}),
             "streams": encode_json([*entries.streams]),
             "ends": encode_json(ends),
             "bytes": np.array([*vars(ledger.bytes).values()], np.int64),
@@ -389,6 +394,7 @@ def restore_ledger(
                 ledger.enter(key, entry_of(flags, fates[end], drawn, replayed))
             else:
                 left_out.add(key)
+        ledger.unsaved = int(state.get("unsaved", 0))
         ledger.bytes = ByteCounts(
             **dict(zip(vars(ByteCounts()), state["bytes"].tolist(), strict=True))
         )

@@ -32,6 +32,7 @@ from safetensors import SafetensorError
 from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
+from workflow.driver.checkpoints.budget import CheckpointBudget
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.divergence import (
     FAILED_S,
@@ -93,6 +94,7 @@ class RunSnapshot(DataSnapshot):
     check: ActorFuture | None = None  # returns the entry of the model's self-check
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
     interim: bool = False  # it lies between two of the regular comparisons
+    final: bool = False
     by_time: bool = False  # no checkpoint was due by the number of steps
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     server_bytes: int = 0  # see `_copied_bytes_per_server`
@@ -124,6 +126,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     Attributes:
         best: Ranks the checkpoints, if the best one is kept or decides when to stop.
         saved_step: The step of the newest weights on disk.
+        budget: Counts the bytes that were written.
         storage: Knows whether the run folder can be written.
         frames_in_driver: Whether to write frames without the helpers on the shards' nodes.
     """
@@ -182,6 +185,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
         self.saved_step = steps
         self.storage = Storage(self._folder)
+        self.budget = CheckpointBudget(
+            folder, self._config.replay.checkpoint_budget, lambda: data.driver.ledger.bytes.read
+        )
         self.frames_in_driver = False
 
     def due(self) -> bool:
@@ -237,14 +243,20 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self.storage.await_folder()
         try:
             self.storage.require_folder()
-            path = write(self._folder / "checkpoints")
+            with self.budget.counting():
+                path = write(self._folder / "checkpoints")
         except CheckpointError as e:
             self._refuse(e)
             self.storage.save_elsewhere(weights.step, write)
             return
         self.saved_step = weights.step
         self._only_weights = weights
-        self._journal.write("checkpoint/weights", value=path.name, step=weights.step)
+        self._journal.write(
+            "checkpoint/weights",
+            value=path.name,
+            step=weights.step,
+            total_bytes=self.budget.total_bytes,
+        )
         if reference is not None:
             self._learners.keep(weights.step, self._lasting(reference, weights.state))
 
@@ -278,7 +290,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 if results[DIGEST] == digest_of_weights(weights.state):
                     losses = self._validation.after_failure(source.node, weights.moments)
                     verdict = checkpoint_verdict(losses)
-        with suppress(OnlyWeightsSaved):
+        with suppress(OnlyWeightsSaved), self.budget.counting():
             write_checkpoint(
                 self._folder / "checkpoints",
                 step=weights.step,
@@ -369,6 +381,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             weights=request.reference,
             request=request,
             source=source.name,
+            final=final,
             by_time=by_time,
             interim=by_time,
             server_bytes=_copied_bytes_per_server(self._data, self._plan),
@@ -477,14 +490,19 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 | self._verdict(snapshot, digest)
                 | ({BEST: ranking.fields()} if ranking else {}),
                 keep=self._config.learners.keep_checkpoints,
-                rest=partial(self._rest, snapshot),
+                rest=partial(self._rest, snapshot, state),
                 run_tasks=run_here if self.frames_in_driver else self._shard_io.run,
             )
         except OnlyWeightsSaved as e:
             self._written(snapshot, ranking, state)
             self._refuse(e)
             name = checkpoint_path(self._folder, snapshot.step).name
-            self._journal.write("checkpoint/weights", value=name, step=snapshot.step)
+            self._journal.write(
+                "checkpoint/weights",
+                value=name,
+                step=snapshot.step,
+                total_bytes=self.budget.total_bytes,
+            )
             self._refused = isinstance(e.__cause__, BillowError)  # another attempt may succeed
             if not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
                 model_error = model_error or e.__cause__
@@ -503,6 +521,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             step=snapshot.step,
             wait_s=snapshot.wait_s,
             busy_s=time.monotonic() - began,
+            total_bytes=self.budget.total_bytes,
             **({BEST: ranking.fields()} if ranking else {}),
         )
         if model_error is not None:
@@ -512,7 +531,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Call `write_checkpoint`, and note whether the weights are on disk."""
         try:
             self.storage.require_folder()
-            path = write_checkpoint(self._folder / "checkpoints", **contents)
+            with self.budget.counting():
+                path = write_checkpoint(self._folder / "checkpoints", **contents)
         except OnlyWeightsSaved:
             self.storage.note_success()
             raise
@@ -544,19 +564,21 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         except Exception as e:
             return self.best.ranking, e
 
-    def _rest(self, snapshot: RunSnapshot) -> ResumeState:
+    def _rest(self, snapshot: RunSnapshot, state: Mapping[str, Array]) -> ResumeState:
         executor = self._executor
         on_nodes = []
-        if snapshot.server_bytes >= NODE_BYTES and len(snapshot.replay) > 1:
+        is_limited = self._config.replay.checkpoint_budget is not None and not snapshot.final
+        if snapshot.server_bytes >= NODE_BYTES and len(snapshot.replay) > 1 and not is_limited:
             on_nodes = [
                 NodeReplay(
-                    shard=shard, state=executor.share(state), size_bytes=snapshot.server_bytes
+                    shard=shard, state=executor.share(replay), size_bytes=snapshot.server_bytes
                 )
-                for shard, state in snapshot.replay.items()
+                for shard, replay in snapshot.replay.items()
             ]
             snapshot = replace(snapshot, replay={})
         arrays = snapshot.arrays(ItemFetcher(executor))
-        return ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
+        rest = ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
+        return self.budget.limit(rest, state) if is_limited else rest
 
 
 def _copied_bytes_per_server(data: DataPath, plan: Plan) -> int:

@@ -69,6 +69,7 @@ from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
 from workflow.training.protocols import ModelTrainer
+from workflow.training.replay.batch_scheduler import DAMAGED
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
 from workflow.utils.prefixes import under, with_prefixes
@@ -81,10 +82,12 @@ FREE = (  # keys of `replay` that may change
     "draw",
     "batches_per_sample",
     "stall_budget",
+    "checkpoint_budget",
     "memory_mb",
     "prefetch",
 )
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
+UNSAVED = "its frames were not saved, because of replay.checkpoint_budget"
 WENT_BY = "sent while no run was reading the stream"
 # Field values that select the behaviour of checkpoints written before the field existed.
 FORMER = (
@@ -529,28 +532,36 @@ def _start_without_samples(data: DataPath, saved: LoadedCheckpoint, *, is_live: 
 
 
 def _discard_damaged(data: DataPath, saved: LoadedCheckpoint, *, shards: int) -> int:
-    """Remove the samples whose frames could not be loaded, and return the number of frames."""
+    """Remove the samples whose frames were not loaded, and return the number of damaged frames."""
     pieces = stored.pieces_in(saved.rest.arrays.values())
-    if not (lost := _count_lost(pieces)):
+    damaged = _count_lost(pieces)
+    if not (damaged or _count_lost(pieces, unsaved=True)):
         return 0
-    why = f"{lost} of {len(pieces)} frames are missing or damaged"
-    log.warning("%s: %s. Their samples are lost.", saved.base or saved.path, why)
-    data.driver.journal.write("checkpoint/damaged", value=lost, why=why)
-    if not any(_has_intact_sample(saved, part) for part in range(shards)):
+    where = saved.base or saved.path
+    samples = [
+        stored.pieces_in(sample.values())
+        for part in range(shards)
+        for sample in ragged.split(arrays_with_prefix(saved, f"replay/{part}/data"))
+    ]
+    if unsaved := sum(_count_lost(own, unsaved=True) > 0 for own in samples):
+        data.driver.ledger.unsaved += unsaved
+        log.warning(
+            "%s: replay.checkpoint_budget had no room for %d of the %d samples in replay. The run "
+            "continues without them.",
+            *(where, unsaved, len(samples)),
+        )
+    if damaged:
+        why = f"{damaged} of {len(pieces)} frames are missing or damaged"
+        log.warning("%s: %s. Their samples are lost.", where, why)
+        data.driver.journal.write("checkpoint/damaged", value=damaged, why=why)
+    if not any(all(piece.source.exists() for piece in own) for own in samples):
         data.feed.cancel_due_steps()
-    data.feed.discard_damaged()
-    return lost
+    data.feed.discard_damaged(DAMAGED if damaged else UNSAVED)
+    return damaged
 
 
-def _count_lost(pieces: Iterable[stored.Piece]) -> int:
-    return sum(isinstance(piece.source, LostSource) for piece in pieces)
-
-
-def _has_intact_sample(saved: LoadedCheckpoint, part: int) -> bool:
-    data = arrays_with_prefix(saved, f"replay/{part}/data")
-    if ragged.is_ragged(data):
-        return any(stored.is_intact(sample.values()) for sample in ragged.split(data))
-    return any(map(stored.is_intact, zip(*data.values(), strict=True)))
+def _count_lost(pieces: Iterable[stored.Piece], *, unsaved: bool = False) -> int:
+    return sum(piece.source == LostSource(unsaved) for piece in pieces)
 
 
 def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
@@ -653,7 +664,10 @@ def newest_replay_state(
             break
         state = with_prefixes({part: arrays_with_prefix(saved, f"replay/{part}") for part in parts})
         state = ShardIO(executor).load(state, shard=parts[0])
-        if not _count_lost(stored.pieces_in(state.values())):
+        pieces = stored.pieces_in(state.values())
+        if _count_lost(pieces, unsaved=True):
+            continue
+        if not _count_lost(pieces):
             return state
         log.warning("Skipping a checkpoint: %s has missing or damaged frames.", path)
     return {}
@@ -676,5 +690,7 @@ def batch_from_arrays(
     about = decode_json(arrays["of"])
     keys = tuple(Key(*key) for key in about.pop("rows"))
     data, raw, moments = (under(prefix, arrays) for prefix in ("data/", "raw/", "moments/"))
-    batch = Batch(**about, sample_keys=keys, arrays=data)
+    if not stored.is_intact(data.values()):  # as a recipe, it is found lost and drawn again
+        data, raw = {}, data
+    batch = Batch(**about, sample_keys=keys, arrays=stored.fetched(data))
     return BatchRecipe(batch, RawSamples(raw, normaliser, moments)) if raw else batch
