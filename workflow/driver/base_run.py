@@ -121,6 +121,7 @@ class BaseRun(ABC):
             batch_size=replay.batch_size,
             cut=plan.cut,
             preselected=plan.behaviour.holds_out_only_kept,
+            cuts_domain=plan.cuts_domain,
         )
         self._fixed_set: FixedSet | None = None
         self._pretrained: PretrainedCheck | None = None
@@ -182,7 +183,12 @@ class BaseRun(ABC):
         try:
             if self.config.validation.data:  # before a simulation has to wait for it
                 self._stop.waiting = True
-                self._fixed_set = FixedSet(self.config, self.plan.chain, self.plan.cut)
+                self._fixed_set = FixedSet(
+                    self.config,
+                    self.plan.chain,
+                    self.plan.cut,
+                    keeps_whole=self.validator.windows.whole is not None,
+                )
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
             if self.config.cluster.address is not None:
                 self._stop.waiting = True
@@ -380,7 +386,7 @@ class BaseRun(ABC):
     def _sample_spacing(self) -> Spacing:
         in_flight = self.ingest.in_flight
         windows = in_flight.ordered.windows if in_flight.ordered else None
-        augments = bool(self.config.replay.augment)
+        augments = bool(self.config.replay.augment) and not self.plan.cuts_domain
         return sample_spacing(self.plan.chain, windows, in_flight.contract(), augments=augments)
 
     def _extremes(self) -> Array | None:
@@ -393,8 +399,10 @@ class BaseRun(ABC):
 
     def _fix_validation_samples(self) -> None:
         if self._fixed_set is not None:
-            samples = self._fixed_set.take_samples(self.executor, store=stores_frames(self.plan))
-            self.validator.windows.fix(samples)
+            windows, store = self.validator.windows, stores_frames(self.plan)
+            windows.fix(self._fixed_set.take_samples(self.executor, store=store))
+            if windows.whole is not None:
+                windows.whole.restore(self._fixed_set.take_whole(self.executor, store=store))
             self.validator.baselines.spans = self._fixed_set.spans
 
     @abstractmethod
@@ -418,6 +426,10 @@ class BaseRun(ABC):
             "damaged_frames": self.damaged_frames,
             "stage_s": self.meter.seconds(),
         }
+
+    def written_bytes(self) -> int | None:
+        """See `DataContext`."""
+        return None
 
     def restore_data(self, saved: resume.LoadedCheckpoint) -> None:
         """Load everything but the state of the learners and reducers."""

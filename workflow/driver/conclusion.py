@@ -187,6 +187,7 @@ class Conclusion:
             within_s=max(RESULT_TIMEOUT_S, patience_s),
             learners=self._learners,
             best=self._checkpointer.best.weights() if self._checkpointer.best else None,
+            in_haste=self._is_stopping(),
         )
         if self.losses and self._callbacks.can_run():
             self._callbacks.run(

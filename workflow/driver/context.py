@@ -70,6 +70,9 @@ class DataContext(Protocol):
     def divergence(self) -> dict[str, Any] | None:
         """Return the summary's `divergence`."""
 
+    def written_bytes(self) -> int | None:
+        """Return the bytes that checkpoints have written, if they were counted."""
+
     def replaced(self) -> int:
         """Return the number of actors that were replaced."""
 

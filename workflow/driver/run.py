@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,7 @@ from workflow.state.plugin_code import warn_of_changed_transforms
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
+from workflow.training.validation.new_outputs import NEWEST
 from workflow.utils.commands import spelled
 
 log = logging.getLogger(__name__)
@@ -101,6 +103,9 @@ class Run(BaseRun):
             return False
         return max(self.training.steps, self.checkpointer.saved_step) > (self._first_step or 0)
 
+    def written_bytes(self) -> int | None:
+        return self.checkpointer.budget.total_bytes if self.checkpointer else None
+
     def divergence(self) -> dict[str, Any] | None:
         losses = self.losses or self._losses_after_failure()
         return find_divergence(losses, self.folder, self.training.steps) if losses else None
@@ -132,6 +137,7 @@ class Run(BaseRun):
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         self.training = build_trainer(driver, self.plan, actors, self.feed, self._past)
         self.learners = self.training.learners
+        self.feed.keeps_untrained = self.validator.new_outputs.is_possible
         self.training.before_queued_block = self._validate
         if self.config.learners.schedule:
             self.training.on_rate = self._schedule.add
@@ -307,6 +313,12 @@ class Run(BaseRun):
     def _validate(self, step: int) -> None:
         moments = self.feed.moments_after(step)
         self.validator.start_if_due(self.executor, self.learners, step, moments)
+        untrained = [*self.feed.untrained(step), *islice(self.ingest.ready, 1)]
+        if untrained and step:
+            are_last = self.ingest.over() and len(self.ingest.ready) <= NEWEST
+            self.validator.score_new_outputs(
+                self.executor, self.learners, step, moments, untrained, are_last=are_last
+            )
 
     def _waiting_for(self) -> str:
         has_learner = self.learners.initial_state is not None and self.learners.able()

@@ -123,8 +123,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "loss_last": losses.get("last", {}).get("total"),
         "losses": losses,
         "validation": run.validator.facts(),
-        "baselines": run.validator.baselines.latest,
-        "other_scores": run.validator.baselines.others,
+        **run.validator.scores(steps),
         "rollout": rollout.to_stored() if rollout else None,
         "remedy": run.validator.remedy,
         "forgetting": {
@@ -159,6 +158,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "ledger": balance.as_dict(),
         **ensemble_summary(run.config, run.folder, run.ledger),
         "bytes": vars(run.ledger.bytes),
+        "checkpoint_bytes": run.written_bytes(),
         "first_step_s": first_at - run.began if first_at else None,
         "wall_s": wall_s,
         "rates": rates(run, balance, produced, wall_s, training_s),

@@ -16,6 +16,7 @@ from workflow.scoring.fingerprints import TRAINED, TrainedFrames
 from workflow.state.checkpoint import read_samples
 from workflow.state.source_facts import resume_arrays
 from workflow.training.validation.held_out import HeldOutWindows
+from workflow.training.validation.whole_outputs import WholeOutputs
 from workflow.types import Box, Sample
 from workflow.utils.prefixes import under
 
@@ -33,6 +34,13 @@ def held_out_windows(
 def stored_held_out_samples(checkpoint: Path) -> list[Sample]:
     """Return the intact validation samples, oldest first, without reading large arrays."""
     return held_out_windows(checkpoint).samples()
+
+
+def whole_outputs(checkpoint: Path) -> list[Sample]:
+    """Return the samples that a model of patches has kept uncut; see `WholeOutputs`."""
+    whole = WholeOutputs()
+    held_out_windows(checkpoint, whole=whole)
+    return whole.samples()
 
 
 def trained_frames(checkpoint: Path) -> TrainedFrames:

@@ -21,13 +21,15 @@ from workflow.abilities.model_abilities import (
     Predicts,
     supports,
 )
+from workflow.abilities.network_traits import traits_of
+from workflow.abilities.patches import RIM, describe_patches, without_rim
 from workflow.arrays.stored import fetched
 from workflow.config.loader import Config
 from workflow.contract import DataContract
 from workflow.contract.extremes import by_channel
 from workflow.driver.folder import write_json
 from workflow.errors import DataError
-from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.evaluation.checkpoint_samples import stored_held_out_samples, whole_outputs
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
@@ -79,20 +81,24 @@ def evaluate_fields(
     contract = trained.contract()
     pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
     windows = pipeline().windows
-    spacing = sample_spacing(chain, windows, contract, augments=bool(config.replay.augment))
+    samples = _validation_samples(trained.validated) if simulations is None else []
+    are_patches = bool(samples) and RIM in samples[0].arrays
+    if are_patches and history:
+        samples = _whole_outputs(trained.validated)
+    augments = bool(config.replay.augment) and not are_patches
+    spacing = sample_spacing(chain, windows, contract, augments=augments)
     maker = next(stage for stage in chain if target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
     contracts = [lambda: contract]  # of the model, and then of each series
     steps: Iterable[PlacedStep]
     if simulations is None:
-        samples = _validation_samples(trained.validated)
         steps = list(place_steps(samples, spacing))
         restarts = further_starts(steps)
     else:
         restarts = []
         steps = _steps_of(simulations, pipeline, contracts)
     first = next(steps := iter(steps))
-    steps = itertools.chain([first], steps)
+    steps = itertools.chain(iter([first]), steps)
     by_loss = MeanLosses(surrogate, target)
     has_no_vrmse = ModelAttributes(surrogate.model).predicts_logits or _is_one_cell(first, target)
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
@@ -103,7 +109,7 @@ def evaluate_fields(
         labels = [channel.label for channel in contract.channels([target])]
         labels = labels if len(labels) == first.arrays[target].size else [target]
         return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
-    periodic = ModelAttributes(surrogate.model).periodic or False
+    periodic = traits_of(surrogate.network).periodic or False
     evaluation = FieldEvaluation(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
@@ -121,6 +127,8 @@ def evaluate_fields(
         periodic=None if POSITIONS in first.arrays else periodic,
         extremes=by_channel(trained.extremes(), contract, target) if history else None,
     )
+    has_members = first.sample.member is not None
+    del first  # which may be large
     counts = Counter[Hashable]()
     fingerprints = []
     weights = CellWeights()
@@ -130,6 +138,7 @@ def evaluate_fields(
             if step.simulation not in counts:
                 weights = CellWeights.declared(contracts[-1](), chain, target, placed=placed)
             arrays = fetched(without_context(step.arrays))
+            arrays[target] = without_rim(arrays[target], step.arrays.get(RIM))
             cells = weights.of(step.sample.box, arrays, target)
             origin = Origin.of(step.sample)
             if not step.is_last:  # a sample has only the time of its last step
@@ -155,11 +164,14 @@ def evaluate_fields(
     with screen:
         results = evaluation.results(names)
     results |= {"samples": counts.total(), "simulations": len(counts)}
-    results |= {"cells": weights.describe(cells), "in_training_data": repeated}
+    how = ", ".join(filter(None, [describe_patches(step.arrays, target), weights.describe(cells)]))
+    results |= {"cells": how, "in_training_data": repeated}
     screen.print(f"{counts.total()} samples, from {len(counts)} simulation(s)")
-    if simulations is None:
+    if are_patches and history:
+        screen.print("These are the held-out outputs of which the run has kept the whole grid.")
+    elif simulations is None:
         screen.print(f"These are the run's validation samples. {_limit(config)} limits them.")
-    if simulations is None and not (config.validation.data or first.sample.member):
+    if simulations is None and not (config.validation.data or has_members):
         screen.print("They lie between training outputs, so the scores are optimistic; see --on.")
     if results["cells"]:
         screen.print(f"Scores are {results['cells']}.")
@@ -255,6 +267,15 @@ def _validation_samples(checkpoint: Path) -> list[Sample]:
     return samples
 
 
+def _whole_outputs(checkpoint: Path) -> list[Sample]:
+    if not (samples := whole_outputs(checkpoint)):
+        raise DataError(
+            f"{checkpoint} has only patches, as its budget left no room for whole outputs. Stop "
+            "the run, which saves them, or pass data with --on."
+        )
+    return samples
+
+
 def _steps_of(
     simulations: Iterable[Simulation],
     make: Callable[..., Pipeline],
@@ -265,7 +286,7 @@ def _steps_of(
         pipeline = make(where=series.path)
         contracts.append(pipeline.own_contract)
         samples = series.samples(pipeline)
-        first = [*itertools.islice(samples, 1)]  # with which an unknown time step is inferred
+        first = iter([*itertools.islice(samples, 1)])  # with which a time step is inferred
         spacing = sample_spacing((), pipeline.windows, pipeline.contract)
         for step in place_steps(itertools.chain(first, samples), spacing):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))

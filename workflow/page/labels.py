@@ -252,6 +252,20 @@ def baseline_chart_info(metric: str) -> ChartInfo:
     )
 
 
+def new_outputs_chart_info(metric: str) -> ChartInfo:
+    """Describe the chart of the scores on outputs before they are trained on."""
+    return ChartInfo(
+        name="learning/new outputs",
+        title=f"New outputs: {metric}",
+        unit="lower is better",
+        definition=explain_metric(metric),
+        x="iteration",
+        meaning="Each output is scored before the model trains on it, so this is the error to "
+        "expect in the future. Held-out outputs lie between trained ones, and may be easier.",
+        nothing="No output has been scored yet.",
+    )
+
+
 def loss_chart_info(term: str) -> ChartInfo:
     """Describe the chart of one loss term. The total's chart is in `ABOUT`."""
     return ChartInfo(

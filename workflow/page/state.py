@@ -32,7 +32,14 @@ from workflow.page.charts import (
     degrees,
     losses,
 )
-from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
+from workflow.page.labels import (
+    ABOUT,
+    MEANINGS,
+    baseline_chart_info,
+    event_lane,
+    loss_chart_info,
+    new_outputs_chart_info,
+)
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import RESUME, Event, as_int, number
 from workflow.state.liveness import WithJob, read_summary, without_job
@@ -410,6 +417,16 @@ class PageState:
             self._add(about.name, f"{name} (baseline)", step, value)
         self._add(about.name, "floor", step, number(event.get("floor")))
 
+    def _new_outputs(self, event: Event, t: float) -> None:
+        if (iteration := as_int(event.get("iteration"))) is None:
+            return
+        about = new_outputs_chart_info(sanitise(event.get("metric"), 60))
+        self.charts.setdefault(about.name, Chart(about))
+        self._add(about.name, "model", iteration, number(event.get("value")))
+        self._add(about.name, "model, held out", iteration, number(event.get("held_out")))
+        for name, value in numbers(event.get("baselines")).items():
+            self._add(about.name, f"{name} (baseline)", iteration, value)
+
     def _rollout(self, event: Event, t: float) -> None:
         chart, step = self.charts["rollout/error"], step_of(event)
         assert isinstance(chart, ProfileChart)
@@ -572,6 +589,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/inversion": PageState._inversion,
     "validation/baselines": PageState._baselines,
     "validation/members": PageState._member_errors,
+    "validation/new_outputs": PageState._new_outputs,
     "validation/rollout": PageState._rollout,
     "callback/numbers": PageState._callback_numbers,
     "callback/image": PageState._callback_image,

@@ -33,6 +33,7 @@ from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
+from workflow.state.ledger_entries import format_bytes
 from workflow.state.liveness import ending_kind, ending_word
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
@@ -116,10 +117,12 @@ def _validation(summary: Summary) -> Rows:
         text = "not measured"
     else:  # summary.json stores NaN and infinity as text
         text = f"loss {float(last):.4g} (untrained: {float(first):.4g})"
-        text += _validation_notes(summary.get("validation") or {})
+        text += _validation_notes(summary.get("validation") or {}, summary.get("new_outputs"))
     if summary["training_steps"]:
         yield "validation", text
-    for scores in filter(None, [summary.get("baselines"), *summary.get("other_scores", ())]):
+    every = [summary.get("baselines"), *summary.get("other_scores", ())]
+    every += [] if summary.get("new_outputs") in every else [summary.get("new_outputs")]
+    for scores in filter(None, every):
         baselines = {name: float(value) for name, value in scores["baselines"].items()}
         metric = scores["metric"]
         if "samples" in scores:
@@ -127,7 +130,10 @@ def _validation(summary: Summary) -> Rows:
         text = verdict(metric, float(scores["value"]), baselines, None)
         if scores["metric"].endswith("]"):  # such as "W1 of particles[0]"
             text += f"\n{explain_metric(scores['metric'])}"
-        yield "baselines", "\n".join([text, *weak_phases(scores)])
+        if "iterations" in scores:
+            yield "new outputs", _new_outputs(scores)
+        else:
+            yield "baselines", "\n".join([text, *weak_phases(scores)])
     if rollout := RolloutVerdict.from_stored(summary.get("rollout")):
         yield "rollouts", "\n".join(rollout.sentences())
     if remedy := summary.get("remedy"):
@@ -138,12 +144,23 @@ def _validation(summary: Summary) -> Rows:
         yield "best", f"{text}; evaluation and export use it"
 
 
-def _validation_notes(facts: Mapping[str, Any]) -> str:
+def _new_outputs(scores: Mapping[str, Any]) -> str:
+    """The weights of an early step say little about the final ones, so nothing wins or loses."""
+    errors = {"model": scores["value"], **scores["baselines"]}
+    listed = ", ".join(f"{name} {float(error):.3g}" for name, error in errors.items())
+    iterations = " to ".join(map(str, dict.fromkeys(scores["iterations"])))
+    return (
+        f"{scores['metric']} at iteration {iterations}, before training on it (by step "
+        f"{scores['step']}): {listed}."
+    )
+
+
+def _validation_notes(facts: Mapping[str, Any], new_outputs: object) -> str:
     """Return the number of samples, and the reasons to distrust their loss."""
     lines = [f" on {counted(facts['samples'], 'sample')}" if facts else ""]
     if repeated := facts.get("in_training_data"):
         lines.append(f"{repeated} of them are identical to training data")
-    elif facts.get("between_training_outputs"):
+    elif facts.get("between_training_outputs") and not new_outputs:
         lines.append("optimistic: they lie between training outputs; see validation.data")
     if facts.get("units_moved"):
         lines.append("its scale followed the data during the run, so judge by the baselines")
@@ -167,7 +184,15 @@ def _data(summary: Summary, noun: str) -> Rows:
     if not counts["lost"]:
         parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
-    yield "data", f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
+    text = f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
+    if unsaved := ledger.get("unsaved"):
+        text += (
+            f"\n{unsaved} left replay in a crash, as replay.checkpoint_budget had not saved them"
+        )
+    if (written := summary.get("checkpoint_bytes")) is not None:
+        streamed = format_bytes(summary["bytes"]["offered"])
+        text += f"\n{streamed} streamed, {format_bytes(written)} written to checkpoints"
+    yield "data", text
     status_explains_drops = "limits.max_dropped" in summary["reason"]
     for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:
         if text := _reasons(reasons, f"{outcome}: "):

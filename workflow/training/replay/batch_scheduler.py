@@ -42,6 +42,7 @@ from workflow.types import Array, Batch, Key, Member
 from workflow.utils.prefixes import with_prefixes
 
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
+UNTRAINED_OUTPUTS = 4
 OPTIONAL_QUEUE = 4  # times `prepare`: the longest queue that may get a step which is not due
 
 LossListener = Callable[[Sequence[Key], float | Sequence[float]], None]  # a mean, or one per sample
@@ -72,6 +73,7 @@ class BatchScheduler:
         held_out: For each new validation iteration, references to lists of its samples.
         losses: Those that the shards have yet to get, by step and micro-batch.
         resting: So many shards, in turn, draw nothing for a step, because learners are missing.
+        keeps_untrained: Whether `untrained` will be called.
     """
 
     def __init__(
@@ -107,8 +109,11 @@ class BatchScheduler:
         self.held_out: list[list[Any]] = []
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self.resting = 0
+        self.keeps_untrained = False
         self._snapshot: ReplaySnapshot | None = None
         self._prepared: deque[PreparedStep] = deque()
+        # The newest outputs, each with the first step that can train on it.
+        self._inserted = deque[tuple[int, InFlightIteration]](maxlen=UNTRAINED_OUTPUTS)
         self._in_training = 0  # the first so many prepared steps are with the learners
         self._batches_made = 0  # steps that were drawn in total
         self._batches_before = 0  # the same at the last insertion
@@ -276,6 +281,8 @@ class BatchScheduler:
                 self._hold_out(iteration)
                 continue
             shards = self._enter(iteration)
+            if self.keeps_untrained:
+                self._inserted.append((self._batches_made, iteration))
             insertion.samples.update(map(self._groups.group_of.__getitem__, shards))
             insertion.shards[iteration.stream, iteration.number] = iteration.shards
             if iteration.descriptors is not None:
@@ -285,6 +292,12 @@ class BatchScheduler:
                     insertion.packs.setdefault(group, []).append(samples)
         if insertion.packs:
             self._requests.unsent.append(insertion)
+
+    def untrained(self, step: int) -> list[InFlightIteration]:
+        """Return the newest outputs in replay that no step before this one has used, once."""
+        found = [iteration for first, iteration in self._inserted if first >= step]
+        self._inserted.clear()
+        return found
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
@@ -485,9 +498,9 @@ class BatchScheduler:
             requests.discard_lost()
             self.redraw_lost(suspected=True)
 
-    def discard_damaged(self) -> None:
+    def discard_damaged(self, why: str = DAMAGED) -> None:
         """After `load_state`, remove the samples and micro-batches that lack frames."""
-        self._requests.discard_lost(DAMAGED)
+        self._requests.discard_lost(why)
         self.redraw_lost(suspected=True)
 
     # ------------------------------------------------------------ checkpoints

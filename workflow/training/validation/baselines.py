@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 import numpy as np
@@ -193,6 +193,25 @@ class BaselineMonitor:
         self._count += 1
         self._due_at = time.monotonic() + INTERVAL_S * min(self._count, 10)
         return comparison
+
+    def regression(
+        self, samples: Sequence[Sample], normalisation: Normalisation, history: int
+    ) -> Regression | None:
+        """Return the comparison of a predicted array on all these samples, if there is one."""
+        comparison = make_comparison(
+            self._model,
+            samples,
+            normalisation,
+            history,
+            frames=self._frames,
+            weights=self.weights(),
+            complete=True,
+            named=self._named,
+        )
+        if not isinstance(comparison, Regression):
+            return None
+        is_deterministic = self.latest is not None and not self.latest["metric"].startswith("CRPS")
+        return replace(comparison, is_deterministic=is_deterministic)
 
     def takes_state(self, method: str) -> bool:
         """Return whether a method of the learner can use other weights than its own."""

@@ -11,7 +11,10 @@ from workflow.scoring.domain import Change, axis_name, find_conservation, find_p
 
 PERIODIC = "learners.model.network.periodic"
 CONSERVED = "learners.model.conserved"
-OF_PARTS = "A patch, a tile or one rank's box is neither periodic nor closed."
+OF_PARTS = (
+    "A tile, one rank's box or a Patch in transforms.chain is neither periodic nor closed; a Patch "
+    "in replay.augment keeps both."
+)
 MIN_EDGE_CELLS = 4  # in all samples; with fewer, a shock at the edge would look like a wall
 
 
@@ -30,7 +33,7 @@ class DomainReport:
 
 @dataclass(frozen=True)
 class Declarations:
-    """`UNet.periodic` and `Supervised.conserved`; None if the model has no such setting."""
+    """A network's `periodic` and `Supervised.conserved`; None if the model has no such setting."""
 
     periodic: bool | Sequence[bool] | None = None
     conserved: Sequence[int] | None = None

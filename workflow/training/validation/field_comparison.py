@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
+from workflow.abilities.patches import RIM, describe_patches, with_only_rim, without_rim
 from workflow.arrays.stored import fetched
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.estimates import estimates_of, is_no_estimate
@@ -53,6 +53,7 @@ class Regression(Comparison):
         origins: Those of the samples.
         phases: Those of the samples, where they are known.
         named: Their arrays that are further baselines.
+        is_deterministic: Whether an earlier comparison has shown that, and the output's shape.
     """
 
     method = "predict"
@@ -63,14 +64,13 @@ class Regression(Comparison):
     origins: Sequence[Origin] = ()
     phases: Sequence[Phase | None] = ()
     named: Sequence[str] = ()
+    is_deterministic: bool = False
 
     @np.errstate(all="ignore")  # a prediction may not be finite
     def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
-        first = self._step(0)
-        trial = self._predict(method, [first, first])
-        if trial is None:
+        draws = self._count_draws(method)
+        if draws is None:
             return None
-        draws = DRAWS if draws_differ(trial, first[self.target]) else 1
         main, *others = [(score.name, score.of_draws) for score in FIELD_SCORES]
         ways: dict[str, Any] = dict([("CRPS", TrueField.crps) if draws > 1 else main, *others])
         found = {way: defaultdict[str, list[Array]](list) for way in ways}  # by sample and channel
@@ -78,7 +78,7 @@ class Regression(Comparison):
         uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
         floors = SpreadFloors()
         for index, (arrays, drawn) in enumerate(self._predictions(method, draws)):
-            box, truth = self.boxes[index], arrays[self.target]
+            box, truth = self.boxes[index], without_rim(arrays[self.target], arrays.get(RIM))
             estimates = estimates_of(arrays, self.target, self.named, with_input=not self.frames)
             if self.weights.has_numbers:  # each is a uniform channel
                 truth, drawn = truth[:, None], drawn[..., None]
@@ -109,12 +109,24 @@ class Regression(Comparison):
             return self._of_uniform_targets(uniform)
         if cells.by_level and any(map(levels_differ, truth)):
             warn_of_shared_scale(self.weights.levels)
-        how = self.weights.describe(cells)
+        how = ", ".join(
+            filter(None, [describe_patches(arrays, self.target), self.weights.describe(cells)])
+        )
         results = [
             self._scores(f"{way} of {self.target}" + (f" ({how})" if how else ""), each, defined)
             for way, each in found.items()
         ]
         return replace(results[0], members=self._by_member(relative), others=results[1:])
+
+    def _count_draws(self, method: Callable[[Any], Any]) -> int | None:
+        """Return None if the output lacks the target's shape."""
+        if self.is_deterministic:
+            return 1
+        first = self._step(0)
+        trial = self._predict(method, [first, first])
+        if trial is None:
+            return None
+        return DRAWS if draws_differ(trial, first[self.target]) else 1
 
     def _has_estimating_input(self, errors: Mapping[str, Any], defined: Array) -> bool:
         is_complete = len(errors.get(INPUT, ())) == len(defined) and defined.any()
@@ -177,7 +189,7 @@ class Regression(Comparison):
         return replace(scores, members=members)
 
     def _step(self, index: int) -> Arrays:
-        return fetched(single_step(without_context(self.samples[index]), self.history))
+        return fetched(single_step(with_only_rim(self.samples[index]), self.history))
 
     def _predictions(
         self, method: Callable[[Any], Any], draws: int

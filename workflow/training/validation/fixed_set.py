@@ -6,6 +6,7 @@ import heapq
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,12 @@ from workflow.ingest import chain as chains
 from workflow.ingest.contracts import ContractCheck, takes_other_parameters
 from workflow.ingest.local.offline import each_frame, find_recordings
 from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.trained_chain import sample_spacing
 from workflow.ingest.local.unseen_data import Data, is_config, load_source, read_simulations
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.scoring.phases import TimeSpans
+from workflow.training.validation.whole_outputs import WholeOutputs
 from workflow.types import Dropped, Frame, Member, Sample
 from workflow.windows import Instant, ModelStep
 
@@ -66,7 +69,10 @@ class FixedSet:
         config: Config,
         chain: Sequence[Transform],
         cut: Callable[[Sample], Sample] | None = None,
+        *,
+        keeps_whole: bool = False,
     ) -> None:
+        self._keeps_whole = keeps_whole
         self._cut = cut or (lambda sample: sample)
         self._config = config
         self._chain = chain
@@ -77,6 +83,7 @@ class FixedSet:
         self._simulations: dict[tuple[str, int], int] = {}  # by stream and member
         self._count = 0
         self.spans = TimeSpans()
+        self._whole = WholeOutputs()
         limit = self._config.validation.max_samples
         rng = np.random.default_rng(0)  # so that runs with different seeds can be compared
         try:
@@ -101,6 +108,11 @@ class FixedSet:
             sample = self._samples.pop(0)
             samples.append(_in_store(sample, executor) if store else sample)
         return samples
+
+    def take_whole(self, executor: Executor, *, store: bool) -> list[Sample]:
+        """Likewise, those that `WholeOutputs` has kept uncut."""
+        samples, self._whole = self._whole.samples(), WholeOutputs()
+        return [_in_store(sample, executor) if store else sample for sample in samples]
 
     def conform(self, training: DataContract, step: ModelStep | None) -> bool:
         """Read the data again for the training's contract if it does not fit, and say so.
@@ -145,6 +157,10 @@ class FixedSet:
             frames = map(self._note_time, each_frame(series.iterations))
             for sample in pipeline.samples(frames, series.report.records):
                 self._count += 1
+                if self._keeps_whole and not self._contracts:  # of the first series
+                    spacing = sample_spacing((), pipeline.windows, pipeline.contract)
+                    self._whole.spacing = partial(replace, spacing)
+                    self._whole.offer([replace(sample, member=self._member(sample))])
                 yield replace(self._cut(sample), member=self._member(sample))
             self._contracts.append((pipeline.contract, ContractCheck((), where=f"{where}: ")))
 

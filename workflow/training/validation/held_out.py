@@ -39,11 +39,14 @@ from workflow.scoring.score_units import Scoring
 from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.training.validation.score_scale import ScoreScale
 from workflow.training.validation.scoring import PART, LossRequest, stack
+from workflow.training.validation.whole_outputs import WholeOutputs
 from workflow.types import Array, Box, Domain, Member, Sample
+from workflow.utils.prefixes import under
 
 log = logging.getLogger(__name__)
 
 PART_BYTES = 2**26  # of the stored samples that a learner gathers at once
+WHOLE = "whole/"
 GOLDEN = (math.sqrt(5) - 1) / 2
 
 
@@ -80,6 +83,7 @@ class HeldOutWindows:
     of input frames of a time window. For `model` and `converts`, see `ScoreScale`. A network gets
     `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a held-out sample the
     size of a training sample. Unless iterations are `preselected`, they are thinned like members.
+    `whole` keeps a few of them uncut.
     """
 
     def __init__(
@@ -96,7 +100,9 @@ class HeldOutWindows:
         gathered: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
         preselected: bool = False,
+        whole: WholeOutputs | None = None,
     ) -> None:
+        self.whole = whole
         self._limit = windows
         self._keep = keep
         self._normaliser = normaliser
@@ -133,6 +139,8 @@ class HeldOutWindows:
         """Add a held-out iteration, or the boxes whose turn it is if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
+        if self.whole is not None:
+            self.whole.offer(samples)
         if (member := samples[0].member) is not None:
             if member.index in self._members:
                 self._extend(member, samples)
@@ -314,7 +322,18 @@ class HeldOutWindows:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """Return "data/<name>" (samples, ...), "counts", and JSON bytes "about" and "places"."""
+        """Return "data/<name>" (samples, ...), "counts", and JSON bytes "about" and "places".
+
+        The whole outputs have the same under the prefix `WHOLE`.
+        """
+        state = self._own_state()
+        if self.whole is not None and self.whole.samples():
+            others = HeldOutWindows(windows=1, keep=1, normaliser=None)
+            others.fix(self.whole.samples())
+            state |= {WHOLE + name: array for name, array in others.state().items()}
+        return state
+
+    def _own_state(self) -> dict[str, Array]:
         samples = self.samples()
         names = list(samples[0].arrays) if samples else []
         sizes = [len(window.samples) for window in self._windows]
@@ -340,6 +359,18 @@ class HeldOutWindows:
         """Restore a saved state without lost samples; raise CheckpointError if it is corrupt."""
         if self.is_fixed:
             return
+        if self.whole is not None and (of_whole := under(WHOLE, state)):
+            others = HeldOutWindows(windows=1, keep=1, normaliser=None)
+            others._load_own_state(of_whole)
+            self.whole.restore(others.samples())
+        if missing := self._load_own_state(state):
+            log.warning(
+                "%d of %d validation samples are missing or damaged.",
+                *(missing, missing + len(self.samples())),
+            )
+
+    def _load_own_state(self, state: Mapping[str, Array]) -> int:
+        """Return the number of lost samples."""
         try:
             stride, offered = (int(n) for n in state["counts"])
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
@@ -373,10 +404,7 @@ class HeldOutWindows:
         self.by_reference = stored.any_stored(data)
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
         self._discard_lost()
-        if missing := len(samples) - len(self.samples()):
-            log.warning(
-                "%d of %d validation samples are missing or damaged.", missing, len(samples)
-            )
+        return len(samples) - len(self.samples())
 
 
 def _most_redundant(windows: Sequence[HeldOutWindow]) -> int:

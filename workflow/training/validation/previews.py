@@ -18,6 +18,7 @@ from workflow.abilities.model_abilities import (
     Predicts,
     supports,
 )
+from workflow.abilities.patches import RIM, without_rim
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.errors import DataError
 from workflow.monitor import inversion_preview
@@ -91,7 +92,7 @@ class FieldPreview(Deferred):
                 output = self.normalisation.denormalise(name, predicted[name])[0]
             except (ValueError, DataError) as e:  # such as a mean and a variance per channel
                 return Pictures(events, problem=f"'{name}': {e}")
-            pictures = self.draw(name, np.asarray(raw[name]), output)
+            pictures = self.draw(name, without_rim(np.asarray(raw[name]), raw.get(RIM)), output)
             events += pictures.events
             if pictures.problem:
                 return Pictures(events, pictures.problem)
@@ -255,7 +256,7 @@ class Previews:
                 labels=[str(Origin.of(sample)) for sample in chosen],
             )
         latest = max(chosen, key=lambda sample: sample.iteration)
-        label = str(Origin.of(latest))
+        label = ("a random patch, " if RIM in latest.arrays else "") + str(Origin.of(latest))
         return FieldPreview(
             window.name,
             latest.arrays,

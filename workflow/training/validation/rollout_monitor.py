@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from workflow.abilities.model_abilities import ModelAttributes
+from workflow.abilities.network_traits import NetworkTraits
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
@@ -30,6 +31,8 @@ SURVEY_SAMPLES, SURVEY_BYTES = 16, 2**22  # at most, but at least one sample
 PERIODIC_SHARE, FINAL_SHARE = 0.02, 0.06  # of the run's time
 PERIODIC_GRACE_S, FINAL_GRACE_S = 0.02, 3.0  # that they get in any run
 LONGEST_PERIODIC_S = 5.0
+LONG_SHARE, LONG_GRACE_S = 0.25, 10.0  # the same, for one long rollout of a large grid
+ONLY_PATCHES = "Rollouts are not judged, because the model fails on a larger grid than its patches"
 OF_PARTS = "These are rollouts of patches or boxes, without the flow across their edges."
 
 
@@ -40,12 +43,14 @@ class RolloutMonitor:
         spacing: Returns how the samples follow each other, as far as the stream has shown it.
         extremes: Returns the lowest and highest value of each channel in the stream, if known.
         channels: Returns their names.
+        traits: Returns those of the network.
         verdict, symptoms, domain: The latest ones.
     """
 
     def __init__(self, model: object, journal: Journal, history: int) -> None:
         attributes = ModelAttributes(model)
         self._declarations = Declarations(attributes.periodic, attributes.conserved)
+        self.traits: Callable[[], NetworkTraits] = lambda: attributes.traits
         self._model_inputs = tuple(attributes.inputs or ())
         self._journal = journal
         self._began_at = self._requested_at = time.monotonic()
@@ -67,6 +72,10 @@ class RolloutMonitor:
         """Return a share of the whole run's time."""
         share_s = FINAL_SHARE * (time.monotonic() - self._began_at)
         return max(FINAL_GRACE_S, min(share_s, most_s))
+
+    def long_limit_s(self) -> float:
+        """Return a larger share of the whole run's time; see `RolloutRequest.long_s`."""
+        return max(LONG_GRACE_S, LONG_SHARE * (time.monotonic() - self._began_at))
 
     def request(
         self,
@@ -101,7 +110,10 @@ class RolloutMonitor:
     def record(self, step: int, result: RolloutResult, best_step: int | None = None) -> None:
         """Journal a result, which may be that of the best checkpoint's weights."""
         self.domain = result.domain
-        for key, warning in result.domain.contradictions.items():
+        warnings = dict(result.domain.contradictions)
+        if result.problem:
+            warnings[ONLY_PATCHES] = f"{ONLY_PATCHES}: {result.problem}"
+        for key, warning in warnings.items():
             if key not in self._warned:
                 self._warned.add(key)
                 log.warning("%s", warning)

@@ -11,13 +11,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow.abilities.context_arrays import without_context
+from workflow.abilities.network_traits import NetworkTraits
 from workflow.arrays.stored import fetched
+from workflow.errors import PayloadLost
 from workflow.process.recipes import Deferred
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.rollouts import (
+    COMPARED,
     NO_LIMIT,
+    PredictMany,
     RolloutEvaluator,
     RolloutFindings,
     Scored,
@@ -26,23 +30,36 @@ from workflow.scoring.rollouts import (
 from workflow.scoring.score_units import scoring_of
 from workflow.training.validation.declarations import Declarations, DomainReport
 from workflow.training.validation.previews import FieldPreview, Pictures
+from workflow.training.validation.regions import RegionRollout, affordable_extent
 from workflow.training.validation.scoring import Arrays, Normalisation
+from workflow.training.validation.whole_outputs import LONG
 from workflow.types import Array, Sample
+from workflow.utils.tracebacks import describe_error
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
 from workflow.windows.trajectories import FURTHEST, PlacedStep, Spacing, place_steps
 
 SHOWN_STEPS = 30  # a picture shows the first sample from there on, or else the last one
+MISJUDGED = 2.0  # the factor by which a rollout may take longer than was expected
+IN_REGION = (
+    "The whole grid would take too long, so this is about {} of {}, with a halo for every step "
+    "and without `conserved`. `billow evaluate` takes the whole grid."
+)
 GOLDEN = 0.618034  # multiples of it spread evenly, however many there are
 
 
 @dataclass(frozen=True)
 class RolloutResult:
-    """What a `RolloutRequest` has found. There is nothing if the output cannot be fed back."""
+    """What a `RolloutRequest` has found. There is nothing if the output cannot be fed back.
+
+    Attributes:
+        problem: How a model of patches has failed on a larger grid.
+    """
 
     pictures: Pictures
     findings: RolloutFindings | None = None
     domain: DomainReport = DomainReport()  # noqa: RUF009
+    problem: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +74,8 @@ class RolloutRequest(Deferred):
         preview: Draws the pictures.
         channels: Their names.
         model_inputs: The arrays that the model reads.
+        traits: Those of the network, if the samples are whole outputs of a large grid.
+        long_s: The time that the first long rollout on such a grid may take, if it needs more.
     """
 
     samples: Sequence[Sample]
@@ -71,6 +90,8 @@ class RolloutRequest(Deferred):
     within_s: float
     channels: Sequence[str] = ()
     model_inputs: Collection[str] = ()
+    traits: NetworkTraits | None = None
+    long_s: float = 0.0
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutResult:
@@ -81,6 +102,11 @@ class RolloutRequest(Deferred):
             findings = rollouts.judge()
         except _OtherShape:
             return RolloutResult(self.preview.apply(method), domain=domain)
+        except Exception as e:  # a network for one grid refuses others in its own way
+            if self.traits is None or isinstance(e, PayloadLost):
+                raise
+            pictures = self.preview.apply(method)
+            return RolloutResult(pictures, domain=domain, problem=describe_error(e))
         return RolloutResult(rollouts.pictures(), findings, domain)
 
     def _change(self, sample: Sample) -> Change:
@@ -107,27 +133,69 @@ class _Rollouts:
         self._request = request
         self._method = method
         self._calls = 0
-        self._shown: tuple[tuple[int, float], Scored, Sample] | None = None
+        self._where = ""  # the scored cells, unless they are all
+        self._shown: tuple[tuple[int, float], Scored, Origin] | None = None
 
     def judge(self) -> RolloutFindings:
         request, spacing = self._request, self._request.spacing
         began = time.monotonic()
         steps = [*place_steps(request.samples, spacing)]
-        evaluator = RolloutEvaluator(
-            self._predict,
-            history=spacing.history,
-            horizon=max(FURTHEST, count_steps(steps[0].sample.arrays, spacing.history)),
-            unforced=spacing.unforced,
-            extremes=request.extremes,
-            restarts=further_starts(steps),
-            apart=spacing.apart,
-            model_inputs=request.model_inputs,
-        )
+        if request.traits is not None:
+            return self._judge_large_grid(_spread_trajectories(steps)[0], request.traits)
+        evaluator = self._evaluator(self._predict, steps, further_starts(steps))
         deadline = _Deadline(began + request.within_s * 2 / 3)
         for trajectory in _spread_trajectories(steps):
             self._follow(evaluator, trajectory, deadline)
         left_s = max(request.within_s / 3, began + request.within_s - time.monotonic())
         return evaluator.conclude(request.channels, clock=_Deadline(time.monotonic() + left_s))
+
+    def _judge_large_grid(
+        self, steps: Sequence[PlacedStep], traits: NetworkTraits
+    ) -> RolloutFindings:
+        """Take the longest rollout for which there is time."""
+        request, history = self._request, self._request.spacing.history
+        following_s = request.within_s * 2 / 3
+        extent = affordable_extent(steps, self._predict, traits, max(following_s, request.long_s))
+        region, began = extent.region, time.monotonic()
+        if region.is_whole:
+            all_s = extent.step_s * (steps[-1].position - steps[0].position + 1)
+            restarts = further_starts(steps) if COMPARED * all_s < following_s else []
+            evaluator = self._evaluator(self._predict, steps, restarts)
+            planned = steps if all_s < following_s else extent.steps
+            beyond_s = request.within_s / 3
+        else:
+            self._where = region.describe(request.preview.axes)
+            predict = RegionRollout(self._predict, region, steps[0].arrays, history)
+            evaluator = self._evaluator(predict, steps, [])
+            planned = [
+                s._replace(arrays=region.crop(s.arrays, region.scored)) for s in extent.steps
+            ]
+            beyond_s = 0.0
+            evaluator.note(IN_REGION.format(self._where, "x".join(map(str, region.grid))))
+        allowed_s = max(following_s, MISJUDGED * extent.expected_s)
+        self._follow(evaluator, planned, _Deadline(began + allowed_s))
+        if planned[-1].position < min(steps[-1].position, steps[0].position + LONG - 1):
+            evaluator.note_lack_of_time()
+        beyond_s = beyond_s if beyond_s > extent.step_s else 0.0
+        return evaluator.conclude(request.channels, clock=_Deadline(time.monotonic() + beyond_s))
+
+    def _evaluator(
+        self,
+        predict: PredictMany,
+        steps: Sequence[PlacedStep],
+        restarts: Sequence[tuple[Hashable, int]],
+    ) -> RolloutEvaluator:
+        request, spacing = self._request, self._request.spacing
+        return RolloutEvaluator(
+            predict,
+            history=spacing.history,
+            horizon=max(FURTHEST, count_steps(steps[0].sample.arrays, spacing.history)),
+            unforced=spacing.unforced,
+            extremes=request.extremes,
+            restarts=restarts,
+            apart=spacing.apart,
+            model_inputs=request.model_inputs,
+        )
 
     def _follow(
         self, evaluator: RolloutEvaluator, steps: Sequence[PlacedStep], deadline: _Deadline
@@ -148,24 +216,26 @@ class _Rollouts:
             scored = evaluator.follow(
                 inputs, truth, step.trajectory, step.position, cells=cells, clock=clock
             )
-            if scored and step.is_last:
-                self._offer_picture(scored[0], step.sample)
+            if scored and (step.is_last or step is steps[-1]):
+                time_s = step.sample.time_s if step.is_last else np.nan
+                self._offer_picture(scored[0], Origin.of(step.sample)._replace(time_s=time_s))
             has_time = bool(scored) and (clock is NO_LIMIT or deadline.left_s() > 0)
             if not has_time and step is not steps[-1]:
                 evaluator.note_lack_of_time()
 
-    def _offer_picture(self, scored: Scored, sample: Sample) -> None:
+    def _offer_picture(self, scored: Scored, origin: Origin) -> None:
         """Prefer the worst of the rollouts that come closest to `SHOWN_STEPS`, or just beyond."""
         steps = scored.steps
         rank = (steps if steps < SHOWN_STEPS else FURTHEST + 2 * SHOWN_STEPS - steps), scored.error
         if self._shown is None or rank > self._shown[0]:
-            self._shown = rank, scored, sample
+            self._shown = rank, scored, origin
 
     def pictures(self) -> Pictures:
         assert self._shown is not None
-        _, scored, sample = self._shown
+        _, scored, origin = self._shown
         what = "one step" if scored.steps == 1 else f"rollout of {scored.steps} steps"
-        preview = replace(self._request.preview, label=f"{what}, {Origin.of(sample)}")
+        label = ", ".join(filter(None, [what, self._where, str(origin)]))
+        preview = replace(self._request.preview, label=label)
         return preview.draw(TARGET, scored.truth, scored.draws[0])
 
     def _predict(self, batch: Sequence[Arrays], like: Array) -> Array:

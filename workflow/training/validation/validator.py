@@ -8,17 +8,26 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow.abilities.model_abilities import DividesWindows, supports
+from workflow.abilities.model_abilities import (
+    DividesWindows,
+    ModelAttributes,
+    PredictingLearner,
+    supports,
+)
 from workflow.abilities.ragged import collates
 from workflow.abilities.transform_abilities import HasScale
 from workflow.config.schema import ValidationConfig
+from workflow.errors import PayloadLost
+from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.process.recipes import Deferred
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import (
@@ -34,11 +43,19 @@ from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.baselines import BaselineMonitor
-from workflow.training.validation.held_out import HeldOutWindows
+from workflow.training.validation.held_out import HeldOutWindows, rotate
+from workflow.training.validation.new_outputs import (
+    MOST_BOXES,
+    NewOutputRequest,
+    NewOutputs,
+    is_harder,
+    samples_of,
+)
 from workflow.training.validation.previews import FieldPreview, Pictures, Previews
 from workflow.training.validation.rollout_monitor import RolloutMonitor
 from workflow.training.validation.rollouts import RolloutResult
 from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
+from workflow.training.validation.whole_outputs import WholeOutputs
 from workflow.types import Array, Sample
 from workflow.utils.prefixes import under
 from workflow.windows.steps import TARGET
@@ -76,11 +93,13 @@ class Validator:
         batch_size: That of training.
         cut: Gives a held-out sample the size of a training sample.
         preselected: See `HeldOutWindows`.
+        cuts_domain: Whether `cut` makes patches for a model of the whole domain.
 
     Attributes:
         windows: The validation samples.
         baselines: Compares the model with its baselines.
         rollouts: Judges the rollouts of a next-step model.
+        new_outputs: Has the scores of outputs before they were trained on.
         remedy: The likely one, if the final model loses.
         spans: The times of the source's simulations.
         matrix: The loss on each window after each pass.
@@ -104,10 +123,14 @@ class Validator:
         batch_size: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
         preselected: bool = False,
+        cuts_domain: bool = False,
     ) -> None:
         self._config = config
         self._journal = journal
         self._normaliser = normaliser
+        self._cut = cut or (lambda sample: sample)
+        self._rolls_out = frames > 0 and TARGET in (fields or ())
+        whole = WholeOutputs(lambda: self.rollouts.spacing())
         ragged = collates(model)
         self.windows = HeldOutWindows(
             windows=config.windows,
@@ -121,13 +144,16 @@ class Validator:
             gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
             cut=cut,
             preselected=preselected,
+            whole=whole if cuts_domain and self._rolls_out else None,
         )
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
         self.previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames, config.baselines)
         self.rollouts = RolloutMonitor(model, journal, history)
-        self._rolls_out = frames > 0 and TARGET in (fields or ())
+        self.new_outputs = NewOutputs(journal)
+        has_target = ModelAttributes(model).declared_cloud is None and bool(fields)
+        self.new_outputs.is_possible = has_target and supports(learner, PredictingLearner)
         self.remedy = ""
         self.spans = self.baselines.spans
         self.matrix = ForgettingMatrix()
@@ -193,6 +219,49 @@ class Validator:
             record = partial(self._record_preview, step)
             learners.validate(node, method, executor.keep(preview), kind="preview", take=record)
 
+    def score_new_outputs(
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        step: int,
+        moments: Mapping[str, Array],
+        untrained: Sequence[InFlightIteration],
+        *,
+        are_last: bool,
+    ) -> None:
+        """Have a learner score some outputs on which the weights of a step were not trained."""
+        if not self.new_outputs.is_possible or learners.initial_state is None:
+            return
+        for iteration in untrained:
+            if not self.new_outputs.is_due(iteration, is_among_last=are_last):
+                continue
+            began = time.monotonic()
+            nodes = learners.evaluators()
+            boxes = samples_of(executor, iteration)
+            request = self._new_output_request(boxes, iteration.position, moments)
+            if request is not None and nodes:
+                kept = executor.keep(request)
+                take = self.new_outputs.recorder(iteration, step, time.monotonic() - began)
+                learners.validate(nodes[-1], "predict", kept, kind="new output", take=take)
+
+    def _new_output_request(
+        self, boxes: Sequence[Sample], turn: int, moments: Mapping[str, Array]
+    ) -> NewOutputRequest | None:
+        try:
+            samples = [*map(self._cut, rotate(boxes, MOST_BOXES, turn))]
+        except PayloadLost:
+            return None
+        compare = partial(
+            self.baselines.regression,
+            normalisation=self.normalisation(moments),
+            history=self.windows.history,
+        )
+        new = compare(samples) if samples else None
+        if new is None:
+            return None
+        held_out = rotate(self.windows.samples(), max(2, len(samples)), turn)
+        return NewOutputRequest(new, compare(held_out) if held_out else None)
+
     def can_validate(self, moments: Mapping[str, Array]) -> bool:
         """Return whether there are samples, and the statistics to normalise them with."""
         return len(self.windows) > 0 and (self._normaliser is None or bool(moments))
@@ -246,6 +315,7 @@ class Validator:
         within_s: float = RESULT_TIMEOUT_S,
         learners: LearnerGroup | None = None,
         best: BestWeights | None = None,
+        in_haste: bool = False,
     ) -> dict[str, Terms]:
         """Validate the final weights on one learner, and wait for the results.
 
@@ -258,6 +328,7 @@ class Validator:
             within_s: The time limit.
             learners: If given, this group decides on the learner's errors, which are not raised.
             best: The weights to roll out instead, because they are the ones to be exported.
+            in_haste: Whether a signal has asked the run to stop.
 
         Returns:
             The losses of the "first" and the "last" weights on all samples, or {} if the learner
@@ -281,9 +352,11 @@ class Validator:
             if best is not None and (best.step == step or not can_use_best):
                 best = None
             limit_s = self.rollouts.final_limit_s(within_s / 4)
+            long_s = self.rollouts.long_limit_s() if self.windows.whole and not in_haste else 0.0
             preview = self._preview_request(
-                self.normalisation(best.moments if best else moments), limit_s, is_final=True
+                self.normalisation(best.moments if best else moments), limit_s, long_s=long_s
             )
+            within_s += 2 * long_s
             state = [executor.keep(best.state)] if best else []
             if learners is not None:  # it takes longer than any earlier call
                 call = partial(call, kind="final preview")
@@ -305,6 +378,14 @@ class Validator:
         self._scored = results["last"].count
         return {"first": results["first"].mean(), "last": results["last"].mean()}
 
+    def scores(self, steps: int) -> dict[str, Any]:
+        """Return the entries of summary.json on baselines. The least optimistic one leads."""
+        first, others = self.baselines.latest, self.baselines.others
+        new = self.new_outputs.summary()
+        if first and new and is_harder(new, first, steps):
+            first, others = new, [first, *others]
+        return {"baselines": first, "other_scores": others, "new_outputs": new}
+
     def facts(self) -> dict[str, Any]:
         """Return the entry "validation" of summary.json."""
         samples = self.windows.samples()
@@ -317,16 +398,22 @@ class Validator:
         }
 
     def _preview_request(
-        self, normalisation: Normalisation, within_s: float, *, is_final: bool = False
+        self, normalisation: Normalisation, within_s: float, *, long_s: float | None = None
     ) -> Deferred:
-        """Return the request for pictures. Those of a next-step model come with its rollouts."""
+        """Return the request for pictures. Those of a next-step model come with its rollouts.
+
+        Only the final one has a `long_s`; see `RolloutRequest`.
+        """
         preview = self.previews.request(self.windows, normalisation)
-        if not (self._rolls_out and isinstance(preview, FieldPreview)):
+        samples = (self.windows.whole or self.windows).samples()
+        if not (self._rolls_out and samples and isinstance(preview, FieldPreview)):
             return preview
-        weights = self.baselines.weights()
-        return self.rollouts.request(
-            self.windows.samples(), preview, weights, within_s, is_final=is_final
+        request = self.rollouts.request(
+            samples, preview, self.baselines.weights(), within_s, is_final=long_s is not None
         )
+        if self.windows.whole is None:
+            return request
+        return replace(request, traits=self.rollouts.traits(), long_s=long_s or 0.0)
 
     def _record_preview(
         self, step: int, result: Pictures | RolloutResult, best_step: int | None = None
@@ -402,6 +489,7 @@ class Validator:
             "units": np.array(self._units, dtype=np.int64),
             TRAINED: self.trained.state(),
         }
+        own |= self.new_outputs.state()
         if not self.has_scale:
             own |= {UNIT_MOMENTS + name: array for name, array in self._unit_moments.items()}
         return self.windows.state() | self.matrix.state() | self.spans.state() | own
@@ -411,6 +499,7 @@ class Validator:
         self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
+        self.new_outputs.load_state(state)
         self.spans.load_state(state)
         self._units = int(state.get("units", 0))
         self._unit_moments = {n: np.asarray(a) for n, a in under(UNIT_MOMENTS, state).items()}
@@ -425,6 +514,7 @@ class Validator:
     def load_without_samples(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state, except for the windows and their losses."""
         self._requested = self._completed = int(state["held"])
+        self.new_outputs.load_state(state)
         self.spans.load_state(state)
         self._units = int(state.get("units", 0))
         self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))

@@ -1,0 +1,205 @@
+"""The verdict of a large simulation is about its grid and its future."""
+
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import billow
+from tests.integration.large import kit
+from tests.integration.pytorch import kit as waves
+from tests.integration.pytorch.kit import events, load
+from workflow.cli.display.final_block import print_summary
+from workflow.evaluation.checkpoint_samples import whole_outputs
+from workflow.page.state import PageState
+from workflow.state.checkpoint import list_checkpoints
+from workflow.training.validation import new_outputs, regions
+from workflow.training.validation import whole_outputs as selection
+from workflow.types import Box, Sample
+from workflow.windows.period import Instant, ModelStep
+from workflow.windows.trajectories import Spacing
+
+
+def kept_of(iterations, *, period=1):
+    spacing = Spacing(
+        step=ModelStep(known=Instant(period, float(period)), confirmed=True), history=1
+    )
+    whole = selection.WholeOutputs(lambda: spacing)
+    arrays = dict.fromkeys(("input", "target"), np.zeros((1, 4)))
+    box = Box(index=0, offset=(0,), extent=(4,))
+    for n in iterations:
+        whole.offer([Sample(stream="s", iteration=n, time_s=float(n), box=box, arrays=arrays)])
+    return [sample.iteration // period for sample in whole.samples()]
+
+
+@pytest.mark.parametrize("every", [1, 2, 6, 15, 24, 50])
+@pytest.mark.parametrize("period", [1, 10])
+def test_three_whole_outputs_span_a_long_rollout(monkeypatch, every, period):
+    monkeypatch.setattr(selection, "ROOM_BYTES", 0)
+    kept = kept_of(range(0, 301 * period, every * period), period=period)
+    assert len(kept) == 3
+    assert kept[-1] > 300 - every
+    assert 30 <= kept[-1] - kept[0] <= max(3 * 30, 2 * every)
+
+
+def test_whole_outputs_stay_within_the_reach_of_a_rollout():
+    assert kept_of([0, 20, 40, 200, 600]) == [0, 20, 40]
+    assert kept_of([0, 20, 7, 27]) == [7, 27]  # after a restart
+
+
+def own_errors(cells=...):
+    """Return the VRMSE by step of a rollout from the first whole output."""
+    first = whole_outputs(list_checkpoints(Path("run"))[0])[0]
+    steps = len(first.arrays["target"]) if first.arrays["target"].ndim == 4 else 1
+    truth = kit.frames(80, first.arrays["input"].shape[1:])[first.iteration - steps :]
+    predicted = load().rollout(truth[None, :1], len(truth) - 1)[0, :, 0]
+    return np.array(
+        [kit.vrmse(*pair) for pair in zip(predicted[cells], truth[1:][cells], strict=True)]
+    )
+
+
+def assert_reported(errors):
+    reported = np.array(events("validation/rollout")[-1]["model"], float)
+    scored = np.flatnonzero(~np.isnan(reported))
+    assert scored[-1] + 1 >= 30
+    assert reported[scored] == pytest.approx(errors[scored], rel=1e-3)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("room_bytes", [0, 2**25])
+def test_a_long_rollout_is_compared_on_the_whole_grid(monkeypatch, room_bytes):
+    monkeypatch.setattr(selection, "ROOM_BYTES", room_bytes)
+    monkeypatch.setattr("workflow.training.validation.rollouts.further_starts", lambda steps: [])
+    billow.run(kit.config(0.01), "limits.max_steps=20", out="run", inline=True)
+    verdict = billow.resume("run", "limits.max_steps=null", inline=True).summary["rollout"]
+    assert_reported(own_errors())
+    assert verdict["beats"]["steps"] == verdict["compared_steps"]
+    assert not verdict["notes"]
+    evaluated = billow.evaluate("run", trust="tests")["verdict"]
+    assert evaluated["beats"] == pytest.approx(verdict["beats"], rel=1e-3)
+
+
+@pytest.mark.medium
+def test_a_fixed_validation_set_gives_whole_outputs_too():
+    with billow.Writer("unseen.bp5") as writer:
+        for step, u in enumerate(kit.frames(40, seed=1)):
+            writer.write(step, {"u": u})
+    config = kit.config(0.01, outputs=12)
+    verdict = billow.run(config, "validation.data=unseen.bp5", out="run", inline=True).summary
+    assert verdict["rollout"]["beats"]["steps"] >= 30
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_region_has_the_rollout_of_the_whole_grid_and_is_named(monkeypatch, is_declared):
+    if not is_declared:
+        monkeypatch.setattr(kit.Stencil, "traits", billow.NetworkTraits(periodic=[False, True]))
+    monkeypatch.setattr(regions, "SIDES", {2: 16})
+    monkeypatch.setattr(selection, "ROOM_BYTES", 0)
+    # Ten seconds then allow 56 steps on 140 x 140 cells, and 27 on the whole grid.
+    monkeypatch.setattr(
+        regions._OnParts, "time_s", lambda _, cells: 9e-6 * np.prod([*map(len, cells)])
+    )
+    config = kit.config(0.01, grid=(200, 204), conserved=[])
+    verdict = billow.run(config, out="run", inline=True).summary["rollout"]
+    (note,) = verdict["notes"]
+    assert "about the cells y 92:108, x 94:110 of 200x204" in note
+    assert_reported(own_errors(np.s_[:, 92:108, 94:110]))
+    assert "the cells y 92:108" in events("learner/field")[-1]["label"]
+
+
+def dense():
+    layers = torch.nn.Flatten(), torch.nn.Linear(256, 256), torch.nn.Unflatten(1, (1, 16, 16))
+    return torch.nn.Sequential(*layers)
+
+
+def test_a_network_that_takes_only_patches_trains_without_a_verdict():
+    config = kit.config(outputs=16, network={"use": f"{__name__}:dense"}, conserved=[])
+    summary = billow.run(config, out="run", inline=True).summary
+    assert (summary["status"], summary["rollout"]) == ("ended", None)
+    assert "fails on a larger grid than its patches" in " ".join(summary["warnings"])
+
+
+# ---------------------------------------------------------------- new outputs
+
+
+@pytest.fixture
+def all_scored(monkeypatch):
+    monkeypatch.setattr(new_outputs, "SHARE", 1e9)
+
+
+TRAINED = []
+
+
+def recording_loss(output, target, context):
+    if context.training:
+        TRAINED.extend((context.step, time) for time in context.time.flatten().tolist())
+    return (output - target).square().mean()
+
+
+@pytest.mark.usefixtures("all_scored")
+@pytest.mark.parametrize("batches", [0.5, 3, "{min: 1, max: 4}"])
+def test_an_output_is_scored_before_any_step_trains_on_it(batches):
+    TRAINED.clear()
+    config = waves.config(loss=recording_loss)
+    waves.run(config, f"replay.batches_per_sample={batches}")
+    scored = events("validation/new_outputs")
+    assert len(scored) >= 8
+    for event in scored:
+        uses = [step for step, time in TRAINED if time == 0.5 * event["iteration"]]
+        assert min(uses, default=np.inf) >= event["step"]
+
+
+@pytest.mark.usefixtures("all_scored")
+def test_the_scores_of_new_outputs_reach_the_summary_the_block_and_the_page(capsys):
+    config = kit.config(0.05, outputs=30, unroll=1)
+    run = billow.run(config, "replay.augment=[]", out="run", inline=True)
+    truth = kit.frames(30)
+    predicted = load()(truth[:-1, None])[:, 0]
+    scored = {event["iteration"]: event for event in events("validation/new_outputs")}
+    for n, event in scored.items():
+        assert event["value"] == pytest.approx(kit.vrmse(predicted[n - 1], truth[n]), rel=1e-3)
+        persistence = kit.vrmse(truth[n - 1], truth[n])
+        assert event["baselines"]["persistence"] == pytest.approx(persistence, rel=1e-3)
+    newest = [event["value"] for n, event in scored.items() if n > max(scored) - 10]
+    assert run.summary["new_outputs"]["value"] == pytest.approx(np.mean(newest))
+    assert "iterations" not in run.summary["baselines"]  # its future is like its past
+    print_summary(run.summary, run.folder)
+    assert re.search(r"new outputs +VRMSE of target at iteration \d+ to", capsys.readouterr().out)
+    page = PageState(run.folder)
+    for event in events("validation/new_outputs"):
+        page.take(event)
+    assert len(page.charts["learning/new outputs"].curves["model"]) == len(scored)
+
+
+def changing(factor):
+    """The drift changes by a factor in the last ten outputs."""
+    u = np.random.default_rng(0).normal(size=64)
+    for step in range(60):
+        yield {"u": u}
+        u = u + 0.01 * (factor if step > 50 else 1) * (np.roll(u, 1) - u)
+
+
+class Drift(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.speed = torch.nn.Parameter(torch.tensor(0.011))
+
+    def forward(self, u):
+        return u + self.speed * (u.roll(1, -1) - u)
+
+
+@pytest.mark.usefixtures("all_scored")
+@pytest.mark.parametrize(("factor", "leads"), [(1, False), (5, True)])
+def test_a_harder_future_replaces_the_held_out_score(factor, leads):
+    config = waves.config(Drift, producer={"use": changing, "factor": factor})
+    summary = waves.run(config, "learners.optimizer.lr=1e-9")
+    assert (summary["baselines"] == summary["new_outputs"]) == leads
+    assert len(summary["other_scores"]) == leads
+
+
+def test_members_of_an_ensemble_are_held_out_whole_instead():
+    summary = waves.run(waves.config(), "source.ensemble={members: 3}")
+    assert summary["new_outputs"] is None
