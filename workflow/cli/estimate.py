@@ -26,6 +26,7 @@ from workflow.runtime.memory import MIB
 if TYPE_CHECKING:
     from workflow.streams.readers.probe import RecordingInfo
 
+NOTABLE = 1.05  # the factor from which the peak of a longer stream is stated too
 COUNT_S = 3.0  # for which simulations are run to count their outputs
 
 
@@ -101,9 +102,16 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
         + f", quorum {config.reducer.wanted(config.gradients)}",
         "memory, excluding process overhead, for outputs of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
-        *map(str, estimate(plan, size=size, sample=sample)),
+        *map(
+            str, estimate(plan, size=size, sample=sample, patch=sizes.sampled_bytes if sizes else 0)
+        ),
         *([str(peak)] if peak else []),
     ]
+    full = estimate_peak(plan, sizes, iterations=None) if sizes and recorded else None
+    if peak and full and full.total + full.frames > NOTABLE * (peak.total + peak.frames):
+        lines.append(full.describe("with full replay, as on a long stream"))
+        if not full.fits:
+            lines.append("note: that does not fit on this machine; lower replay.reservoir")
     contact, stream = config.source.contact, config.source.stream
     if contact is not None and recorded is None and not Path(contact).exists():
         lines.append(

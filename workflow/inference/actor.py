@@ -25,7 +25,7 @@ from workflow.ingest.local.trained_chain import for_trained_model
 from workflow.protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Array, DropKind, Dropped, Frame, Sample
-from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
+from workflow.windows import Instant, OutputPeriod, TimeWindows
 from workflow.windows.steps import TARGET
 
 INVALID = "it has invalid cells or outliers, and the model was trained without any"
@@ -157,7 +157,7 @@ class InferenceActor:
         stages = state.pipeline.stages(frame)
         chain = applicable_stages(stages, frame)
         state.outputs = state.outputs.after(Instant(frame.iteration, frame.time_s))
-        made = prepared = _prepare(chain, frame, self._seed)
+        made = prepared = chains.prepare_stored(chain, frame, seed=self._seed)
         if isinstance(prepared, Frame):
             made = chains.finish(chain, prepared, seed=self._seed)
             windows = chains.time_windows(chain)
@@ -269,22 +269,6 @@ def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transfor
             kept.append(stage)
             present.update(stage.makes())
     return kept
-
-
-def _prepare(chain: Sequence[Transform], frame: Frame, seed: int) -> Sample | Frame | Dropped:
-    """Like `chains.prepare`, but store a large frame once, so that its time windows share it."""
-    windows = chains.time_windows(chain)
-    if not (windows and windows.history and chains.stacks_first(chain)):
-        return chains.prepare(chain, frame, seed=seed)
-    made = chains.stacked(chain, frame, seed=seed)
-    if isinstance(made, Dropped) or not chains.keeps_references(chain):
-        return made
-    large: dict[str, Any] = {
-        name: stored.in_memory(array, measured=True)
-        for name, array in made.arrays.items()
-        if name.startswith(STACKED) and array.nbytes >= stored.LARGE_BYTES
-    }
-    return replace(made, arrays={**made.arrays, **large})
 
 
 def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:

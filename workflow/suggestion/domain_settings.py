@@ -6,7 +6,7 @@ Attributes such as openPMD's `fieldBoundary` are not used, because some codes wr
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice, pairwise
@@ -16,26 +16,28 @@ import numpy as np
 
 from transforms.fields import Channels
 from workflow import plugins, streams
+from workflow.arrays.stored import channel_moments
 from workflow.errors import sanitise_text
 from workflow.ingest.local.offline import Selection
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.scoring.domain import (
-    Change,
     Finding,
     axis_name,
-    find_conservation,
     find_periodicity,
+    judge_drifts,
+    lines_along,
     reaches_edges,
+    relative_drift,
 )
 from workflow.suggestion.inventory import Inventory, readable_iterations
-from workflow.types import Array, Sample
+from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows.steps import TARGET
+from workflow.windows.trajectories import place_of
 
-PAIRS = 24  # of consecutive outputs, spread over the source
-MAX_VALUES = 2**25  # in all of them
+FEWEST_PAIRS, PAIRS = 3, 24  # of consecutive outputs, spread over the source
+MAX_VALUES = 2**25  # in more than the fewest
 MAX_LISTED = 12  # channels whose evidence is written
 ZERO_MEAN = 1e-3  # of a channel's standard deviation
-OF_PATCHES = "Training uses patches of this large grid, and a patch is neither periodic nor closed."
 
 
 @dataclass(frozen=True)
@@ -60,10 +62,18 @@ class DomainSettings:
 
 
 class _Output(NamedTuple):
-    member: int | None
-    values: Array
+    """What is kept of one, so that a large grid is in memory only twice.
+
+    Attributes:
+        lines: Some of them along each axis.
+        drifts: Of each channel since the previous output that was read, if that is of its member.
+    """
+
     labels: Sequence[str]
     axes: Sequence[str]
+    lines: Sequence[Array]
+    drifts: Sequence[float | None] | None
+    has_zero_mean: Sequence[bool]
 
 
 def domain_settings(
@@ -72,7 +82,6 @@ def domain_settings(
     records: Sequence[str],
     *,
     shape: Sequence[int],
-    patch: Sequence[int],
     steady: bool = False,
 ) -> DomainSettings:
     """Read some outputs, and judge each axis and channel.
@@ -82,29 +91,25 @@ def domain_settings(
         stages: The transforms that put its fields on one grid.
         records: The predicted fields.
         shape: Theirs, (channels, *grid).
-        patch: The cells of a training sample along each axis.
         steady: Whether the outputs are independent results, so that nothing is conserved.
     """
-    is_whole = [cells == size for cells, size in zip(shape[1:], patch, strict=True)]
-    evidence = [] if all(is_whole) else [OF_PATCHES]
-    pairs = min(PAIRS, MAX_VALUES // (2 * math.prod(shape)))
-    outputs = [*_read(source, stages, records, pairs)] if any(is_whole) else []
+    pairs = max(FEWEST_PAIRS, min(PAIRS, MAX_VALUES // (2 * math.prod(shape))))
+    outputs = [*_read(source, stages, records, pairs)]
     if not outputs:
         unknown = "Check: the sample cannot tell which axes are periodic, or what is conserved."
-        return DomainSettings(evidence=evidence or [unknown])
+        return DomainSettings(evidence=[unknown])
 
-    frames = [output.values for output in outputs]
-    periodic = [False] * len(patch)
-    for axis in np.flatnonzero(is_whole).tolist():
-        finding = find_periodicity(frames, axis)
-        periodic[axis] = bool(finding.holds)
-        name = axis_name(axis, len(patch), outputs[0].axes)
+    periodic, evidence = [], []
+    for axis in range(len(shape) - 1):
+        finding = find_periodicity([output.lines[axis] for output in outputs], axis=1)
+        periodic.append(bool(finding.holds))
+        name = axis_name(axis, len(shape) - 1, outputs[0].axes)
         evidence.append(_sentence(f"axis {name}", "periodic", finding))
-    if steady or not all(is_whole):
+    if steady:
         return DomainSettings(periodic, (), evidence)
 
-    changes = [(a.values, b.values) for a, b in pairwise(outputs) if a.member == b.member]
-    findings = _judge_channels(changes, shape[0], periodic)
+    changes = [(a, b) for a, b in pairwise(outputs) if b.drifts is not None]
+    findings = [_judge_channel(changes, channel, periodic) for channel in range(shape[0])]
     for channel, (label, finding) in enumerate(zip(outputs[0].labels, findings, strict=False)):
         if channel < MAX_LISTED or finding.holds:
             evidence.append(_sentence(f"channel {channel} ({label})", "conserved", finding))
@@ -112,28 +117,28 @@ def domain_settings(
     return DomainSettings(periodic, conserved, evidence)
 
 
-def _judge_channels(
-    changes: Sequence[Change], channels: int, periodic: Sequence[bool]
-) -> list[Finding]:
+def _judge_channel(
+    changes: Sequence[tuple[_Output, _Output]], channel: int, periodic: Sequence[bool]
+) -> Finding:
     """Accept an integral only if it had a chance to change, as the stream outlasts its sample."""
     if len(changes) < 2:
-        return [Finding(None, "it has too few outputs")] * channels
+        return Finding(None, "it has too few outputs")
+    finding = judge_drifts([later.drifts[channel] for _, later in changes if later.drifts])
     bounded = [axis for axis, wraps in enumerate(periodic) if not wraps]
-    findings = []
-    for channel in range(channels):
-        finding = find_conservation(changes, channel)
-        own = [(earlier[channel, None], later[channel, None]) for earlier, later in changes]
-        if finding.holds and not all(reaches_edges(own, axis) for axis in bounded):
-            finding = Finding(None, "its mean is constant, but no change has reached the edges")
-        elif finding.holds and bounded and all(_has_zero_mean(later) for _, later in own):
-            finding = Finding(None, "its mean is zero, which a symmetry can also cause")
-        findings.append(finding)
-    return findings
+    if not (finding.holds and bounded):
+        return finding
+    for axis in bounded:
+        own = [(a.lines[axis][channel, None], b.lines[axis][channel, None]) for a, b in changes]
+        if not reaches_edges(own, axis=1):
+            return Finding(None, "its mean is constant, but no change has reached the edges")
+    if all(later.has_zero_mean[channel] for _, later in changes):
+        return Finding(None, "its mean is zero, which a symmetry can also cause")
+    return finding
 
 
-def _has_zero_mean(values: Array) -> bool:
-    valid = values[~np.isnan(values)].astype(np.float64)
-    return bool(abs(valid.mean()) <= ZERO_MEAN * valid.std())
+def _has_zero_mean(values: Array) -> list[bool]:
+    means, squares = channel_moments(values)
+    return [*map(bool, np.abs(means) <= ZERO_MEAN * np.sqrt(squares / values[0].size))]
 
 
 def _sentence(subject: str, quality: str, finding: Finding) -> str:
@@ -157,16 +162,28 @@ def _read(
     layout = source.inferred.layout if source.inferred else None
     name = source.path.name
     reader = streams.open_reader(source.engine, source.path, name=name, follow=False, layout=layout)
-    shape = None
+    previous: Sample | None = None
     with closing(reader):
         iterations = islice(readable_iterations(reader, []), max(chosen, default=-1) + 1)
         for place, iteration in enumerate(iterations):
             if place not in chosen:
                 iteration.release()
                 continue
-            for made in map(pipeline.sample, selection.copy(iteration).frames_with_data()):
-                if isinstance(made, Sample) and shape in (None, made.arrays[TARGET].shape):
-                    shape = made.arrays[TARGET].shape
+            for sample in _samples(pipeline, selection.copy(iteration).frames_with_data()):
+                if previous is None or previous.arrays[TARGET].shape == sample.arrays[TARGET].shape:
                     labels = [channel.label for channel in pipeline.contract.channels(records)]
-                    member = made.member.index if made.member else None
-                    yield _Output(member, made.arrays[TARGET], labels, made.box.axes)
+                    yield _describe(sample, previous, labels)
+                    previous = sample
+
+
+def _samples(pipeline: Pipeline, frames: Iterable[Frame | Dropped]) -> list[Sample]:
+    return [made for made in map(pipeline.sample, frames) if isinstance(made, Sample)]
+
+
+def _describe(sample: Sample, previous: Sample | None, labels: Sequence[str]) -> _Output:
+    values = sample.arrays[TARGET]
+    drifts = None
+    if previous is not None and place_of(previous)[0] == place_of(sample)[0]:
+        drifts = [*map(relative_drift, previous.arrays[TARGET], values)]
+    lines = [lines_along(values, axis) for axis in range(values.ndim - 1)]
+    return _Output(labels, sample.box.axes, lines, drifts, _has_zero_mean(values))

@@ -18,10 +18,11 @@ from workflow.suggestion.suggest_fields import (
     ASSEMBLE,
     BEFORE_MODEL,
     NOISY_STEPS,
+    PATCH_STEPS,
     STEPS,
-    patch_size,
+    is_large,
     replay_settings,
-    reservoir_setting,
+    storage_settings,
     with_rollouts,
 )
 from workflow.windows.period import INTERVAL
@@ -122,9 +123,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         first = _on_grid(grid, staggered=len(shapes) > 1)
         chain = first + chain
         shape = (seen.channels(predicted), *grid)
-        domain = domain_settings(
-            source, first, predicted, shape=shape, patch=patch_size(grid), steady=steady
-        )
+        domain = domain_settings(source, first, predicted, shape=shape, steady=steady)
         network |= {"use": "learners.unet:UNet", "dimensions": len(shapes.pop())}
         network |= domain.of_network()
     else:
@@ -133,13 +132,16 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         dimensions = seen.channels([f"{mesh}/position"])
         network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    settings = replay_settings(grid, batch_size) | {"rollouts": ""}
+    settings = replay_settings(grid, batch_size, domain.periodic) | {"rollouts": ""}
     changing = predicted + given if steady else predicted
     values = _frame_values(source, changing, varying)
-    settings |= reservoir_setting(values, pairing, LARGE_RESERVOIR if has_seeds else None)
+    settings |= storage_settings(
+        values, pairing, LARGE_RESERVOIR if has_seeds else None, in_patches=is_large(grid)
+    )
     settings |= LARGE if has_seeds else {}
     if not steady:
         settings = with_rollouts(settings, source, predicted, pairing, obstacle)
+    steps = STEPS if steady else NOISY_STEPS
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
@@ -149,7 +151,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         network=flow(network),
         predict_change=flow(not steady),
         lr=AUTO,
-        after_end=STEPS if steady else NOISY_STEPS,
+        after_end=PATCH_STEPS if is_large(grid) else steps,
     )
     return Proposal(text)
 
@@ -191,7 +193,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     if mesh is None:
         grid = seen.shapes[fields[0]][0]
         shape = (seen.channels(fields), *grid)
-        domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, patch=grid, steady=True)
+        domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, steady=True)
         network |= {"use": "learners.unet:UNet", "dimensions": len(grid), **domain.of_network()}
     else:
         graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
@@ -202,7 +204,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
         **replay_settings([], 2) | (LARGE if has_seeds else {}),
-        **reservoir_setting(
+        **storage_settings(
             _frame_values(source, inputs + fields, names),
             {"history": 0},
             LARGE_RESERVOIR if has_seeds else None,

@@ -31,12 +31,20 @@ from workflow.types import Frame
 from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
+PATCH_STEPS = 1500  # the same on small patches
 NOISY_STEPS = 400  # the same with input noise, which slows the learning
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 BATCHES = 4  # per sample
 COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
 REPLAY_BYTES = 2**32  # that the frames of a replay shard may take
-MIN_RESERVOIR = 8
+MIN_RESERVOIR = 2
+# By the number of axes. Small patches make quick steps, and many steps are what a model needs.
+PATCH_SIDES, PATCH_BATCHES = {1: 1024, 2: 40, 3: 20}, {1: 8, 2: 4, 3: 2}
+MOST_BATCHES = 50  # per sample, however many patches it would take to cover it
+STRIDE = 4  # of the U-Net
+RECENT_OUTPUTS = 2  # of a large grid, each of which gives many patches
+LARGE_BYTES = 2**20  # of an output whose checkpoints get a budget
+CHECKPOINT_BUDGET = 0.05
 ASSEMBLE = {"use": "transforms.fields:Assemble"}
 NOISE = f"    relative_noise: {RELATIVE_NOISE}       # teaches the model to damp its own errors\n"
 NO_UNROLLING = "    # Check: NextStep has no unroll, because {}. Rollouts may be less stable.\n"
@@ -115,10 +123,11 @@ def suggest_field_config(source: Inventory) -> Proposal:
     pairing = pairing_settings(source, records, unroll=True)
     options = {"given": [*static], **pairing}
     shape = (count, *grid)
-    domain = domain_settings(source, [ASSEMBLE], records, shape=shape, patch=patch_size(grid))
+    domain = domain_settings(source, [ASSEMBLE], records, shape=shape)
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(options)
-    replay = replay_settings(grid, min(8, max(2, len(numbers) // 2)))
-    replay |= reservoir_setting(math.prod(grid) * (count + len(parameters)), pairing)
+    replay = replay_settings(grid, min(8, max(2, len(numbers) // 2)), domain.periodic)
+    frame_values = math.prod(grid) * (count + len(parameters))
+    replay |= storage_settings(frame_values, pairing, in_patches=is_large(grid))
     extra = sum(static.values()) + len(parameters)
     network = ({"extra_channels": extra} if extra else {}) | domain.of_network()
     text = TEMPLATE.format(
@@ -136,7 +145,7 @@ def suggest_field_config(source: Inventory) -> Proposal:
         channels=count,
         dimensions=len(grid),
         lr=AUTO,
-        after_end=NOISY_STEPS,
+        after_end=PATCH_STEPS if is_large(grid) else NOISY_STEPS,
     )
     reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
     return Proposal(text, reasons | dict.fromkeys(source.species, "the species is empty"))
@@ -176,53 +185,79 @@ def with_rollouts(
     if not source.recording.finished:
         return settings
     samples = count_samples(source, records, pairing)
-    settings["batch_size"] = min(replay["batch_size"], 2 * samples)  # half a batch starts training
+    if not replay["patches"]:  # half a batch starts training, or a full recent buffer
+        settings["batch_size"] = min(replay["batch_size"], 2 * samples)
     if any(stamp.member for stamp, _ in source.stamps):  # short members have far fewer windows
         single = count_samples(source, records, pairing | {"unroll": 1})
         settings["batches"] = round(replay["batches"] * single / samples)
     return settings
 
 
-def patch_size(grid: Sequence[int]) -> list[int]:
-    """Return the cells of a training sample along each axis."""
-    if math.prod(grid) <= MAX_CELLS:
-        return [*grid]
-    return [min(length, round(MAX_CELLS ** (1 / len(grid)))) for length in grid]
+def is_large(grid: Sequence[int]) -> bool:
+    """Return whether a grid is trained on in patches."""
+    return math.prod(grid) > MAX_CELLS
 
 
-def replay_settings(grid: Sequence[int], batch_size: int) -> dict[str, Any]:
+def patch_size(grid: Sequence[int], periodic: Sequence[bool]) -> list[int]:
+    """Return the cells of a patch along each axis. Axes that are shorter than that do not count.
+
+    The far wall of a patch meets the network's coarse cells as that of the grid does.
+    """
+    axes = sum(length > PATCH_SIDES[len(grid)] for length in grid)
+    side = PATCH_SIDES[len(grid) if axes == len(grid) else max(2, axes)]
+    wraps = periodic or [False] * len(grid)
+    sides = (
+        side + (0 if flag else length % STRIDE) for length, flag in zip(grid, wraps, strict=True)
+    )
+    return [*map(min, grid, sides)]
+
+
+def replay_settings(
+    grid: Sequence[int], batch_size: int, periodic: Sequence[bool] = ()
+) -> dict[str, Any]:
     """Return most values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
     settings: dict[str, Any] = {"batch_size": batch_size, "batches": BATCHES}
     settings |= {"retention": RETENTION, "validation": f"windows: {ValidationConfig().windows}"}
     settings |= dict.fromkeys(("patches", "why_every"), "")
-    cells = math.prod(grid)
-    if cells <= MAX_CELLS:
+    if not is_large(grid):
         return settings
-    size = patch_size(grid)
-    patches = math.ceil(COVERINGS * cells / math.prod(size))
+    size = patch_size(grid, periodic)
+    batch_size = PATCH_BATCHES[len(grid)]
+    covering = math.ceil(COVERINGS * math.prod(grid) / math.prod(size) / batch_size)
     line = f'augment: [{{use: "transforms.fields:Patch", size: {size}}}]   # anew at each use'
-    batches = max(BATCHES, math.ceil(patches / batch_size))
-    return settings | {"batches": batches, "patches": f"\n  {line}"}
+    return settings | {
+        "batch_size": batch_size,
+        "batches": min(max(BATCHES, covering), MOST_BATCHES),
+        "patches": f"\n  {line}",
+    }
 
 
-def reservoir_setting(
-    frame_values: int, pairing: Mapping[str, Any], most: int | None = None
+def storage_settings(
+    frame_values: int,
+    pairing: Mapping[str, Any],
+    most: int | None = None,
+    *,
+    in_patches: bool = False,
 ) -> dict[str, str]:
-    """Return the line "reservoir" of `BEFORE_MODEL`, which is empty if the default fits.
+    """Return the lines "reservoir" of `BEFORE_MODEL`, which bound the memory and the disk.
 
     The time windows of the recent buffer overlap, but those of a long stream's reservoir do not.
     """
     default = ReplayConfig().reservoir
     frame_bytes = 4 * max(1, frame_values)
     per_sample = pairing.get("history", 1) + pairing.get("unroll", 1)
-    recent = LEAST_RECENT + per_sample - 1
+    recent = (RECENT_OUTPUTS if in_patches else LEAST_RECENT) + per_sample - 1
     fitting = (REPLAY_BYTES // frame_bytes - recent) // per_sample
     samples = min(most or default, max(MIN_RESERVOIR, fitting))
-    if samples == default:
-        return {"reservoir": ""}
-    frames = recent + samples * per_sample
-    why = f"replay then holds up to {frames} frames, or {frames * frame_bytes / 2**30:.1f} GiB"
-    return {"reservoir": f"\n  reservoir: {samples}   # {why}"}
+    lines = [f"recent: {RECENT_OUTPUTS}"] if in_patches else []
+    if samples != default:
+        frames = recent + samples * per_sample
+        why = f"replay then holds up to {frames} frames, or {frames * frame_bytes / 2**30:.1f} GiB"
+        lines.append(f"reservoir: {samples}   # {why}")
+    if frame_bytes >= LARGE_BYTES:
+        why = "the share of the stream that checkpoints write; a stop saves all"
+        lines.append(f"checkpoint_budget: {CHECKPOINT_BUDGET}   # {why}")
+    return {"reservoir": "".join(f"\n  {line}" for line in lines)}
 
 
 def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[int, ...], list[int]]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from itertools import islice
 from typing import Any
 
 from workflow import plugins
+from workflow.abilities.transform_abilities import Unrolls, supports
 from workflow.config.loader import Config, load_config, parse
 from workflow.config.schema import ValidationConfig
 from workflow.driver.planning.chain_defaults import with_chain_defaults
@@ -18,7 +19,7 @@ from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.sample_count import Counts, SampleCounter, without_window_warnings
 from workflow.streams.layouts.numbering import Stamp
 from workflow.suggestion.inventory import Inventory
-from workflow.types import DropKind, Dropped
+from workflow.types import DropKind, Dropped, Frame
 
 FEW = 8  # outputs whose values are tried, if they give a sample
 
@@ -70,8 +71,9 @@ def try_config(source: Inventory, text: str) -> list[str]:
     faults = [
         (why, count) for why, count in tried.dropped.faults() if not any(why in s for s in lines)
     ]
+    what = "could be paired" if config.replay.augment else "gave samples"
     lines.append(
-        f"The values of the first {tried.total} outputs were read; {tried.training} gave samples."
+        f"The values of the first {tried.total} outputs were read; {tried.training} {what}."
     )
     lines += [f"{count} of these are dropped: {reason}." for reason, count in faults]
     if source.unreadable:
@@ -81,6 +83,8 @@ def try_config(source: Inventory, text: str) -> list[str]:
 
 def _try_values(source: Inventory, config: Config) -> Counts:
     chain = [plugins.build(spec, "transforms.chain") for spec in config.transforms.chain]
+    if config.replay.augment:  # the window of a large grid would take the memory of ten outputs
+        chain = [stage.one_step() if supports(stage, Unrolls) else stage for stage in chain]
     tiles = with_chain_defaults(config, chain).source.tiles
     selection = Selection(chain, tiles, draw=chains.draw_ranges(chain, seed=config.seed))
     iterations = read_iterations(
@@ -93,17 +97,25 @@ def _try_values(source: Inventory, config: Config) -> Counts:
     counts, pipeline = Counts(), Pipeline(chain, seed=config.seed)
     with closing(iterations):
         for iteration in islice(filter(None, iterations), len(source.stamps)):
-            why: tuple[str, DropKind] = "it has none of the records", "defect"
-            for made in map(pipeline.sample, iteration.frames_with_data()):
-                if not isinstance(made, Dropped):
-                    counts.training += 1
-                    break
-                why = made.reason, made.kind
-            else:
+            if why := _why_no_sample(pipeline, iteration.frames_with_data()):
                 counts.dropped[why] += 1
+            else:
+                counts.training += 1
+            del iteration  # before the next one is read
             if counts.total >= FEW and counts.training:
                 break
     return counts
+
+
+def _why_no_sample(
+    pipeline: Pipeline, frames: Iterable[Frame | Dropped]
+) -> tuple[str, DropKind] | None:
+    why: tuple[str, DropKind] = "it has none of the records", "defect"
+    for made in map(pipeline.sample, frames):
+        if not isinstance(made, Dropped):
+            return None
+        why = made.reason, made.kind
+    return why
 
 
 def _require_samples(source: Inventory, counts: Counts) -> None:

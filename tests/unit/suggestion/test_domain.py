@@ -8,7 +8,6 @@ import yaml
 
 from workflow.config.schema import ValidationConfig
 from workflow.scoring.holdout import holds_out_trajectory
-from workflow.suggestion import suggest_fields
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
 
@@ -76,13 +75,6 @@ def test_a_sample_without_evidence_declares_nothing(tmp_path, values):
     _, model, text = generate(tmp_path, values, "time,x")
     assert not {"periodic", "conserved"} & {*model, *model["network"]}
     assert "cannot tell whether axis x is periodic" in text
-
-
-def test_a_patch_is_neither_periodic_nor_closed(tmp_path, monkeypatch):
-    monkeypatch.setattr(suggest_fields, "MAX_CELLS", 256)
-    _, model, text = generate(tmp_path, plane("periodic", "periodic"))
-    assert not {"periodic", "conserved"} & {*model, *model["network"]}
-    assert "a patch is neither" in text
 
 
 @pytest.mark.parametrize(("outputs", "unroll"), [(3, None), (5, 2), (6, 3), (7, 4), (12, 4)])

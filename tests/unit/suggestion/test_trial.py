@@ -12,7 +12,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
-from workflow.suggestion.suggest_fields import reservoir_setting
+from workflow.suggestion.suggest_fields import storage_settings
 from workflow.types import Sample
 
 MONTHS = 24 * np.cumsum([31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] * 3)
@@ -146,12 +146,12 @@ def test_h5md_marks_absent_particles_with_its_fill_value(tmp_path, fill, chunks)
         (16, {"unroll": 4}, 48),
         (16, {}, 122),
         (16, {"history": 0}, None),
-        (512, {"unroll": 4}, 8),
+        (512, {"unroll": 4}, 2),
     ],
 )
 def test_the_reservoir_counts_all_frames_of_its_windows(frame_mib, pairing, reservoir):
     """4 GiB are 256 frames of 16 MiB. Ten recent windows of five frames share 14."""
-    line = reservoir_setting(frame_mib * 2**18, pairing)["reservoir"]
+    line = storage_settings(frame_mib * 2**18, pairing)["reservoir"]
     assert (yaml.safe_load(line) or {}).get("reservoir") == reservoir
     if frame_mib == 512:
-        assert "54 frames, or 27.0 GiB" in line
+        assert "24 frames, or 12.0 GiB" in line

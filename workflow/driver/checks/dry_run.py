@@ -21,6 +21,7 @@ from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import wants_context
 from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
 from workflow.abilities.transform_abilities import supports
+from workflow.arrays import stored
 from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
 from workflow.driver.planning.adapters import learner_options
@@ -226,7 +227,7 @@ def _produced(
 def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
     """Return a sample, or why there is none. Later frames may still yield samples in a run."""
     chain, reason, kind = plan.chain, "no readable frames", ""
-    pipeline = Pipeline(chain, seed=plan.config.seed)
+    pipeline = Pipeline(chain, seed=plan.config.seed, stores=plan.cuts_domain)
     dropped: Frame | None = None
     windows = pipeline.windows
     span = max(0, windows.length - 2) * windows.stride if windows else 0
@@ -262,7 +263,7 @@ def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
 
 
 def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
-    arrays = {name: np.stack([array] * count) for name, array in sample.arrays.items()}
+    arrays = {name: stored.stack([array] * count) for name, array in sample.arrays.items()}
     if chains.is_ragged(plan.chain):
         arrays = ragged.join([sample.arrays] * count)
     normaliser = plan.normaliser

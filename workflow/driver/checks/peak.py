@@ -25,6 +25,7 @@ from workflow.ingest.scheduling.ordered import FEWEST_FRAMES, may_divide
 from workflow.runtime import memory
 from workflow.runtime.memory import MIB
 from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
+from workflow.training.validation import whole_outputs
 
 GIB = 2**30
 READER_ITERATIONS = 2  # one being read, one in transit
@@ -85,7 +86,7 @@ class EstimateRow:
 
 
 def estimate(
-    plan: Plan, *, size: int | None = None, sample: int | None = None
+    plan: Plan, *, size: int | None = None, sample: int | None = None, patch: int = 0
 ) -> list[EstimateRow]:
     """Return the memory of each process that holds data, and the disk space for spilling.
 
@@ -93,13 +94,14 @@ def estimate(
         plan: The run.
         size: The bytes of an iteration; by default the producer's estimate.
         sample: The measured bytes of a sample, for a chain that does not declare its shapes.
+        patch: Those of one that `replay.augment` has cut.
     """
     if size is None:
         size = iteration_bytes(plan)
     return [
         *_writer_rows(plan, size),
         *_reader_rows(plan.config, size),
-        *_sample_rows(plan, sample),
+        *_sample_rows(plan, sample, patch),
     ]
 
 
@@ -168,7 +170,7 @@ def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
     return rows
 
 
-def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
+def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateRow]:
     """Estimate the memory for samples from their declared shapes, at 4 bytes per value."""
     config = plan.config
     replay = config.replay
@@ -186,18 +188,23 @@ def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
     )
     if in_memory < shard_bytes:
         what += f"; {(shard_bytes - in_memory) / MIB:.1f} MiB more on disk (memory_mb)"
-    validation = config.validation.max_samples
+    rows = [EstimateRow(where="replay shard", count=config.parts, what=what, size=in_memory)]
+    if not _is_by_reference(plan, sample):
+        what = "all of its samples, copied briefly while saving"
+        rows.append(
+            EstimateRow(
+                where="checkpoint of a shard", count=config.parts, what=what, size=shard_bytes
+            )
+        )
+    validation = _validation_samples(plan)
+    is_cut = plan.cut is not None and 0 < patch < sample
     prefetched = config.transforms.prefetch
     return [
-        EstimateRow(where="replay shard", count=config.parts, what=what, size=in_memory),
+        *rows,
         EstimateRow(
-            where="checkpoint of a shard",
-            count=config.parts,
-            what="all of its samples, copied briefly while saving",
-            size=shard_bytes,
-        ),
-        EstimateRow(
-            where="driver", what=f"{validation} validation samples", size=validation * sample
+            where="driver",
+            what=f"{validation} validation {'patches' if is_cut else 'samples'}",
+            size=validation * (patch if is_cut else sample),
         ),
         EstimateRow(
             where="samples in flight",
@@ -205,6 +212,20 @@ def _sample_rows(plan: Plan, measured: int | None) -> list[EstimateRow]:
             size=_times(prefetched * sample, plan.boxes),
         ),
     ]
+
+
+def _is_by_reference(plan: Plan, sample_bytes: int) -> bool:
+    return stores_frames(plan) and sample_bytes >= stored.LARGE_BYTES
+
+
+def _validation_samples(plan: Plan) -> int:
+    """Return the most that are kept. A window of a single simulation has only one output."""
+    config = plan.config
+    layout = config.source.layout
+    has_members = config.source.ensemble or (layout and layout.has_trajectories)
+    if has_members or config.validation.data or plan.boxes_read is None:
+        return config.validation.max_samples
+    return min(config.validation.max_samples, config.validation.windows * plan.boxes_read)
 
 
 # ---------------------------------------------------------------- the peak on one machine
@@ -232,19 +253,27 @@ class Peak:
     def total(self) -> int:
         return sum(self.parts.values()) + min(self.frames, self.store)
 
+    @property
+    def fits(self) -> bool:
+        """Whether the run fits if it spills all that it can."""
+        return sum(self.parts.values()) + self.batch <= self.node
+
     def __str__(self) -> str:
+        return self.describe("on one machine, without the simulation")
+
+    def describe(self, case: str) -> str:
         parts = self.parts | {"stored frames": min(self.frames, self.store)}
         listed = ", ".join(f"{name} {size / GIB:.1f}" for name, size in parts.items() if size)
         spilled = self.frames - self.store
         return (
-            f"peak memory on one machine, without the simulation: {self.total / GIB:.1f} GiB of "
+            f"peak memory {case}: {self.total / GIB:.1f} GiB of "
             f"{self.node / GIB:.1f} ({listed})"
             + (f"; {spilled / GIB:.1f} GiB more spill to disk" if spilled > 0 else "")
         )
 
     def check(self) -> None:
         """Raise ConfigError if the run cannot fit, however much it spills."""
-        if sum(self.parts.values()) + self.batch > self.node:
+        if not self.fits:
             raise ConfigError(
                 f"The run does not fit into memory; {self}. Lower replay.batch_size, "
                 "replay.reservoir, learners.count or replay.memory_mb, or divide the boxes with "
@@ -261,18 +290,24 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     boxes = plan.boxes or 1
     sample = sum(sizes.arrays.values())  # bytes
     batch = config.replay.batch_size * (sizes.sampled_bytes or sample)  # bytes of a micro-batch
-    by_reference = stores_frames(plan) and sample >= stored.LARGE_BYTES
+    by_reference = _is_by_reference(plan, sample)
     mesh = sum(sizes.arrays[name] for name in repeated_arrays(plan.chain)) if by_reference else 0
     sample -= mesh  # which is taken to be static
 
     # Numbers of samples.
     total = boxes * iterations if iterations else math.inf
-    validation = min(config.validation.max_samples, total / config.validation.every)
+    validation = min(_validation_samples(plan), total / config.validation.every)
     in_replay = min(config.parts * plan.shard_capacity, total - validation)
 
     # Overlapping time windows share their frames, unless a later transform copies them.
     windows = chains.time_windows(plan.chain)
     sharing = windows.length if windows and not chains.after_window(plan.chain) else 1
+    whole_bytes = patch_bytes = 0.0
+    if plan.cut is not None and sizes.sampled_bytes < sample:  # validation keeps copies of parts
+        patch_bytes, validation = validation * sizes.sampled_bytes, 0
+        if plan.cuts_domain and windows:
+            step = sample * (windows.history + 1) / windows.length
+            whole_bytes = max(whole_outputs.ROOM_BYTES, whole_outputs.FEWEST * step)
     # Random values stand in for the sample of a simulation that is too large to try.
     read_per_iteration = boxes * sizes.read_bytes or iteration_bytes(plan) or 0
     new_per_iteration = boxes * sample / sharing
@@ -285,6 +320,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         "readers": read_per_iteration + new_per_iteration,
         "model": config.learners.count * model + 2 * sizes.state_bytes,
         "batches": config.learners.count * BATCHES * batch,
+        "validation": patch_bytes,
     }
     store_mb = config.cluster.object_store_mb
     budget_mb = memory.replay_budget_mb(config)
@@ -295,6 +331,10 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         kept = (in_replay + validation) * sample
         if sharing > 1 and iterations:  # a frame remains if any of its windows does
             kept = all_frames * (1 - (1 - (in_replay + validation) / total) ** sharing)
+        elif sharing > 1:  # the recent windows overlap
+            recent = config.parts * (plan.shard_capacity - config.replay.reservoir)
+            kept -= max(0, recent - boxes) * sample * (1 - 1 / sharing)
+        kept += whole_bytes
         in_flight = (config.transforms.prefetch + 1) * new_per_iteration
         if windows:  # the frames of windows that are not complete yet
             in_flight += (windows.length - 1) * windows.stride * read_per_iteration
@@ -305,7 +345,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         if budget_mb and not chains.is_ragged(plan.chain):  # ragged samples never spill
             in_memory = min(replay, budget_mb * MIB)
         checkpoint = 2 * replay  # it copies the shards twice
-        parts["replay"] = in_memory + checkpoint + validation * sample
+        parts["replay"] = in_memory + checkpoint + validation * sample + whole_bytes
     return Peak(
         parts={name: int(size) for name, size in parts.items()},
         frames=int(frames),

@@ -18,6 +18,7 @@ from workflow.ingest.chain.apply import (
     measure,
     needs_values,
     prepare,
+    prepare_stored,
     run,
     stacked,
 )
@@ -69,6 +70,7 @@ __all__ = [
     "output_shapes",
     "partial_reads",
     "prepare",
+    "prepare_stored",
     "records_to_read",
     "required_records",
     "run",

@@ -19,6 +19,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -44,7 +45,9 @@ from workflow.ingest.chain.description import (
     mandatory_records,
     output_shapes,
     shapes_match,
+    stacks_first,
     stage_name,
+    time_windows,
     window_index,
 )
 from workflow.ingest.chain.field_check import FieldCheck
@@ -103,6 +106,24 @@ def prepare(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | 
 def finish(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
     """Apply the time window and the stages after it. Frames must come in stream order."""
     return _apply_last(chain, chain[window_index(chain) :], frame, seed)
+
+
+def prepare_stored(
+    chain: Sequence[Transform], frame: Frame, *, seed: int
+) -> Sample | Frame | Dropped:
+    """Like `prepare`, but store a large frame once, so that its time windows share it."""
+    windows = time_windows(chain)
+    if not (windows and windows.history and stacks_first(chain)):
+        return prepare(chain, frame, seed=seed)
+    made = stacked(chain, frame, seed=seed)
+    if isinstance(made, Dropped) or not keeps_references(chain):
+        return made
+    large: dict[str, Any] = {
+        name: stored.in_memory(array, measured=True)
+        for name, array in made.arrays.items()
+        if name.startswith(STACKED) and array.nbytes >= stored.LARGE_BYTES
+    }
+    return replace(made, arrays={**made.arrays, **large})
 
 
 @np.errstate(all="ignore")

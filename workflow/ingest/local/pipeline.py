@@ -65,6 +65,7 @@ class Pipeline:
         contract: That of a trained model. Data that does not fit it raises ConfigError. Without
             one, frames that do not fit the first are dropped, as in a run.
         where: Names the series in messages.
+        stores: Whether time windows share their large frames, which makes them stored arrays.
 
     Attributes:
         windows: The time windows, if the chain has any.
@@ -78,7 +79,9 @@ class Pipeline:
         seed: int,
         contract: DataContract | None = None,
         where: object = "",
+        stores: bool = False,
     ) -> None:
+        self._prepare = chains.prepare_stored if stores else chains.prepare
         if contract is not None and (names := contract.parameters):
             chain = [s.with_names(names) if supports(s, NamesParameters) else s for s in chain]
         if contract is not None:
@@ -138,7 +141,10 @@ class Pipeline:
         """Admit and transform the next frame."""
         made: Sample | Frame | Dropped = self.admit(frame)
         if isinstance(made, Frame):
-            made = chains.run(self.stages(made), made, seed=self._seed)
+            stages = self.stages(made)
+            made = self._prepare(stages, made, seed=self._seed)
+            if isinstance(made, Frame):
+                made = chains.finish(stages, made, seed=self._seed)
         if isinstance(made, Dropped):
             self.drops[made.reason, made.kind] += 1
         return made
