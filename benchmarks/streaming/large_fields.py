@@ -1,7 +1,8 @@
 """Stream large 3-D fields live into a run on Ray, beside a bare ADIOS2 reader that keeps them.
 
-An output has 8 or 64 boxes, windows have 4 + 1 frames, and training is almost free. The rate is the
-writer's: from output 16 of 40 on, or over the second half of a steady stream of 300.
+An output has 8 or 64 boxes. The chain and the patches are those of `billow init`, with windows of
+five frames, and training is almost free. The rate is the writer's: from output 16 of 40 on, or over
+the second half of a steady stream of 300.
 Memory is the fall in the machine's available memory, writer included, so the machine must be
 otherwise idle.
 """
@@ -23,11 +24,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import psutil
+import yaml
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
+from workflow.driver.planning.recipe import UNROLL
 from workflow.state.journal import read_journal
 from workflow.streams.adios.engine import adios2
+from workflow.suggestion.suggest_fields import ASSEMBLE, patch_size, storage_settings
 from workflow.utils.processes import python_environment
 
 HERE = "benchmarks.streaming.large_fields"
@@ -92,6 +96,7 @@ def read(case: Case = SHORT) -> None:
 
 
 def config(contact: str = "live.sst") -> dict[str, Any]:
+    """Return a config in which each box is a sample, for the benchmarks that share the writer."""
     window = {"use": "transforms.fields:NextStep", "records": ["u"], "history": 4}
     network = {"use": "benchmarks.training.feed:LastChannel"}
     return {
@@ -103,6 +108,19 @@ def config(contact: str = "live.sst") -> dict[str, Any]:
             "optimizer": {"use": "torch.optim:AdamW"},
             "model": {"use": "learners.supervised:Supervised", "network": network},
         },
+    }
+
+
+def config_of_init(planes: int = SMALL) -> dict[str, Any]:
+    """Return the same with the chain, the patches and the replay buffer of `billow init`."""
+    grid = (planes, *PLANE)
+    window = {"use": "transforms.fields:NextStep", "records": ["u"], "unroll": UNROLL}
+    patch = {"use": "transforms.fields:Patch", "size": patch_size(grid, ())}
+    storage = storage_settings(math.prod(grid), window, in_patches=True)["reservoir"]
+    training = {"batch_size": 2, "batches_per_sample": 0.16, "augment": [patch]}
+    return config() | {
+        "transforms": {"count": 1, "chain": [ASSEMBLE, window]},
+        "replay": training | yaml.safe_load(storage),
     }
 
 
@@ -118,10 +136,9 @@ def ensemble() -> tuple[float, float]:
     source = {"producer": {"use": f"{HERE}:member"}, "ensemble": {"members": 4, "concurrency": 2}}
     with tempfile.TemporaryDirectory() as name:
         (folder := Path(name)).joinpath("c.yaml").write_text(
-            json.dumps(config() | {"source": source})
+            json.dumps(config_of_init() | {"source": source})
         )
-        more = ["replay.batches_per_sample=0.16", "--out", "run"]  # a sample has 8 boxes' size
-        call([sys.executable, "-m", "billow", "run", "c.yaml", *more], folder=folder)
+        call([sys.executable, "-m", "billow", "run", "c.yaml", "--out", "run"], folder=folder)
         times = [e["t"] for e in read_journal(folder / "run") if e["event"] == "stream/iteration"]
         summary = json.loads((folder / "run/summary.json").read_text())
     assert summary["ledger_closed"]
@@ -171,7 +188,7 @@ def beside_writer(command: Sequence[str], planes: int, folder: Path, case: Case 
 def billow(planes: int, *overrides: str, case: Case = SHORT) -> tuple[float, float, float]:
     """Return the milliseconds per MB, and the GB taken in all and by the driver."""
     with tempfile.TemporaryDirectory() as name, memory_taken() as taken:
-        (folder := Path(name)).joinpath("c.yaml").write_text(json.dumps(config()))
+        (folder := Path(name)).joinpath("c.yaml").write_text(json.dumps(config_of_init(planes)))
         command = [sys.executable, "-m", "billow", "run", "c.yaml", *overrides, "--out", "run"]
         cost = beside_writer(command, planes, folder, case)
         summary = json.loads((folder / "run/summary.json").read_text())
