@@ -130,8 +130,8 @@ class UNet(nn.Module):
             skips.append(x)
             x = self.activation(convolve(down, x))
         for up, skip in zip(self.up, reversed(skips), strict=True):
-            x = nn.functional.interpolate(x, size=skip.shape[2:])
-            x = self.activation(convolve(up, torch.cat([x, skip], dim=1)))
+            x = torch.cat([nn.functional.interpolate(x, size=skip.shape[2:]), skip], dim=1)
+            x = self.activation(convolve(up, x))
         correction: Tensor = convolve(self.last, torch.cat([x, fields], dim=1))
         return fields[:, self._latest] + correction if self.adds_input else correction
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 Array = NDArray[Any]
 
-FEWEST_CELLS, MOST_CELLS = 2**16, 88**3  # of a tile with its halo
+FEWEST_CELLS, MOST_CELLS = 2**16, 80**3  # of a tile with its halo
 SIDE_IN_HALOS = 7.4  # of such a tile; a smaller one would mostly compute its halo
 WORTH_TILING = 1.4  # the cells of a grid over those of a tile
 # The cells along the examined axis and along the others, by the number of axes.
