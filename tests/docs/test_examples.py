@@ -143,7 +143,7 @@ def test_tutorial_shows_the_real_final_block(tutorial):
     output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
     real = output[output.rindex("\nstatus ") + 1 :]
     score = r"\d+\.\d+(?:e-\d+)?"
-    varying = rf"{score}|in \d+ s, on .*|digest \w+"
+    varying = rf"{score}|in \d+ s, on .*|digest \w+|\d+ MB written"
     assert re.sub(varying, "", real) == re.sub(varying, "", shown)
     scores = [[float(value) for value in re.findall(score, text)] for text in (real, shown)]
     assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.01)

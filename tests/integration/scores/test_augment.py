@@ -82,7 +82,7 @@ def test_an_augmented_run_resumes_exactly_and_works_with_all_commands():
     for sample in stored_held_out_samples(max(Path("run/checkpoints").glob("step-*"))):
         patches = np.lib.stride_tricks.sliding_window_view(frames[sample.iteration], (4, 4))
         assert (patches == sample.arrays["target"][-1, 0]).all(axis=(2, 3)).any()  # not flipped
-    assert evaluated("run")["one_step"]["model"] == pytest.approx(whole["baselines"]["value"])
+    assert evaluated("run")["verdict"]["compared_steps"] == whole["rollout"]["compared_steps"]
     assert evaluated("run", "--on", "train.bp5")["samples"] == 23
     assert command("export", "run") == command("infer", "run", "--on", "train.bp5") == 0
     with pytest.raises(billow.ConfigError, match=r"replay\.augment"):

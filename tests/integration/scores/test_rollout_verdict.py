@@ -142,9 +142,12 @@ def test_every_export_keeps_the_integral_and_the_edges(trained, tmp_path, kind):
     np.testing.assert_allclose(predicted, billow.load_model(trained)(state), rtol=1e-5)
 
 
-@pytest.mark.parametrize(
-    "parts", ["replay.augment=[{use: 'transforms.fields:Patch', size: 8}]", "source.tiles={x: 2}"]
+IN_CHAIN = (
+    "{use: 'transforms.fields:NextStep', records: [u]}, {use: 'transforms.fields:Patch', size: 8}"
 )
+
+
+@pytest.mark.parametrize("parts", [f"transforms.chain=[{IN_CHAIN}]", "source.tiles={x: 2}"])
 def test_parts_of_the_domain_contradict_both_declarations(trained, tmp_path, parts):
     assert not trained.summary["warnings"]
     summary = train(tmp_path, parts).summary

@@ -66,8 +66,9 @@ def check_against_exports(summary, outputs, fixed):
     assert summary["best"]["step"] == best
     assert summary["best"]["loss"] == pytest.approx(score(scaled_mse, best, samples), rel=1e-3)
     assert summary["loss_last"] == pytest.approx(score(scaled_mse, last, samples), rel=1e-3)
-    assert summary["baselines"]["value"] == pytest.approx(score(vrmse, last, samples), rel=1e-3)
-    assert summary["validation"]["samples"] == summary["baselines"]["samples"] == len(samples)
+    scores = [summary["baselines"], *summary["other_scores"]][-1]  # new outputs may lead
+    assert scores["value"] == pytest.approx(score(vrmse, last, samples), rel=1e-3)
+    assert summary["validation"]["samples"] == scores["samples"] == len(samples)
     if not fixed:
         windows = [score(scaled_mse, last, [sample]) for sample in samples]
         assert summary["forgetting"]["losses"][-1] == pytest.approx(windows, rel=1e-3)

@@ -117,7 +117,7 @@ def _validation(summary: Summary) -> Rows:
         text = "not measured"
     else:  # summary.json stores NaN and infinity as text
         text = f"loss {float(last):.4g} (untrained: {float(first):.4g})"
-        text += _validation_notes(summary.get("validation") or {}, summary.get("new_outputs"))
+        text += _validation_notes(summary.get("validation") or {})
     if summary["training_steps"]:
         yield "validation", text
     every = [summary.get("baselines"), *summary.get("other_scores", ())]
@@ -155,12 +155,12 @@ def _new_outputs(scores: Mapping[str, Any]) -> str:
     )
 
 
-def _validation_notes(facts: Mapping[str, Any], new_outputs: object) -> str:
+def _validation_notes(facts: Mapping[str, Any]) -> str:
     """Return the number of samples, and the reasons to distrust their loss."""
     lines = [f" on {counted(facts['samples'], 'sample')}" if facts else ""]
     if repeated := facts.get("in_training_data"):
         lines.append(f"{repeated} of them are identical to training data")
-    elif facts.get("between_training_outputs") and not new_outputs:
+    elif facts.get("between_training_outputs"):
         lines.append("optimistic: they lie between training outputs; see validation.data")
     if facts.get("units_moved"):
         lines.append("its scale followed the data during the run, so judge by the baselines")
@@ -185,13 +185,13 @@ def _data(summary: Summary, noun: str) -> Rows:
         parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     text = f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
+    if written := summary.get("checkpoint_bytes"):
+        streamed = format_bytes(summary["bytes"]["offered"])
+        text += f"; {streamed} streamed, {format_bytes(written)} written to checkpoints"
     if unsaved := ledger.get("unsaved"):
         text += (
             f"\n{unsaved} left replay in a crash, as replay.checkpoint_budget had not saved them"
         )
-    if (written := summary.get("checkpoint_bytes")) is not None:
-        streamed = format_bytes(summary["bytes"]["offered"])
-        text += f"\n{streamed} streamed, {format_bytes(written)} written to checkpoints"
     yield "data", text
     status_explains_drops = "limits.max_dropped" in summary["reason"]
     for outcome in ["lost"] if status_explains_drops else ["dropped", "lost"]:

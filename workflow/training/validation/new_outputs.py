@@ -162,5 +162,7 @@ def is_harder(new: Mapping[str, Any], final: Mapping[str, Any], steps: int) -> b
     """Return whether the `summary` shows that the final held-out score would be too optimistic."""
     if new["held_out"] is None or new["step"] < TRAINED_SHARE * steps:
         return False
+    if final["beaten_by"]:  # it promises nothing
+        return False
     is_same_score = new["metric"] == final["metric"]
     return bool(is_same_score and new["value"] > HARDER * max(new["held_out"], final["value"]))

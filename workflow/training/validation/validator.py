@@ -382,7 +382,7 @@ class Validator:
         """Return the entries of summary.json on baselines. The least optimistic one leads."""
         first, others = self.baselines.latest, self.baselines.others
         new = self.new_outputs.summary()
-        if first and new and is_harder(new, first, steps):
+        if first and new and not self.windows.is_fixed and is_harder(new, first, steps):
             first, others = new, [first, *others]
         return {"baselines": first, "other_scores": others, "new_outputs": new}
 
