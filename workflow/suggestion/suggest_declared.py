@@ -151,7 +151,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         network=flow(network),
         predict_change=flow(not steady),
         lr=AUTO,
-        after_end=PATCH_STEPS if is_large(grid) else steps,
+        after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
     )
     return Proposal(text)
 

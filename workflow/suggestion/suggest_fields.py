@@ -31,7 +31,6 @@ from workflow.types import Frame
 from workflow.windows.period import INTERVAL
 
 STEPS = 200  # training steps that even a short series should get
-PATCH_STEPS = 1500  # the same on small patches
 NOISY_STEPS = 400  # the same with input noise, which slows the learning
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 BATCHES = 4  # per sample
@@ -40,6 +39,7 @@ REPLAY_BYTES = 2**32  # that the frames of a replay shard may take
 MIN_RESERVOIR = 2
 # By the number of axes. Small patches make quick steps, and many steps are what a model needs.
 PATCH_SIDES, PATCH_BATCHES = {1: 1024, 2: 40, 3: 20}, {1: 8, 2: 4, 3: 2}
+PATCH_STEPS = {1: 2500, 2: 2500, 3: 1500}  # after the end of the stream
 MOST_BATCHES = 50  # per sample, however many patches it would take to cover it
 STRIDE = 4  # of the U-Net
 RECENT_OUTPUTS = 2  # of a large grid, each of which gives many patches
@@ -145,7 +145,7 @@ def suggest_field_config(source: Inventory) -> Proposal:
         channels=count,
         dimensions=len(grid),
         lr=AUTO,
-        after_end=PATCH_STEPS if is_large(grid) else NOISY_STEPS,
+        after_end=PATCH_STEPS[len(grid)] if is_large(grid) else NOISY_STEPS,
     )
     reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
     return Proposal(text, reasons | dict.fromkeys(source.species, "the species is empty"))

@@ -39,6 +39,14 @@ def test_a_frame_counts_once_and_the_excess_spills(config):
     assert "2.6 GiB more spill to disk" in str(estimate_peak(limited, sizes, iterations=10_000))
 
 
+def test_check_also_states_the_peak_of_a_longer_stream(config, capsys):
+    assert main(["check", str(config), "replay.reservoir=2000"]) == 0
+    text = capsys.readouterr().out
+    sample, full = (float(found) for found in re.findall(r"stored frames ([\d.]+)", text))
+    assert "peak memory with full replay" in text
+    assert sample < 0.1 < 2000 * 3 * FRAME_BYTES / GIB <= full + 0.05
+
+
 def test_small_collated_samples_count_in_full_because_they_do_not_spill(config):
     sizes = Sizes(arrays={"input": 2**15, "target": 2**15})
     settings = "replay.reservoir=10000", "learners.model.collate=torch.utils.data:default_collate"

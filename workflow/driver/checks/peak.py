@@ -199,6 +199,7 @@ def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateR
     validation = _validation_samples(plan)
     is_cut = plan.cut is not None and 0 < patch < sample
     prefetched = config.transforms.prefetch
+    new_bytes = sample // _sharing(plan) if _is_by_reference(plan, sample) else sample
     return [
         *rows,
         EstimateRow(
@@ -209,13 +210,19 @@ def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateR
         EstimateRow(
             where="samples in flight",
             what=f"of {prefetched} outputs (transforms.prefetch)",
-            size=_times(prefetched * sample, plan.boxes),
+            size=_times(prefetched * new_bytes, plan.boxes),
         ),
     ]
 
 
 def _is_by_reference(plan: Plan, sample_bytes: int) -> bool:
     return stores_frames(plan) and sample_bytes >= stored.LARGE_BYTES
+
+
+def _sharing(plan: Plan) -> int:
+    """Overlapping time windows share their frames, unless a later transform copies them."""
+    windows = chains.time_windows(plan.chain)
+    return windows.length if windows and not chains.after_window(plan.chain) else 1
 
 
 def _validation_samples(plan: Plan) -> int:
@@ -299,9 +306,8 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     validation = min(_validation_samples(plan), total / config.validation.every)
     in_replay = min(config.parts * plan.shard_capacity, total - validation)
 
-    # Overlapping time windows share their frames, unless a later transform copies them.
     windows = chains.time_windows(plan.chain)
-    sharing = windows.length if windows and not chains.after_window(plan.chain) else 1
+    sharing = _sharing(plan)
     whole_bytes = patch_bytes = 0.0
     if plan.cut is not None and sizes.sampled_bytes < sample:  # validation keeps copies of parts
         patch_bytes, validation = validation * sizes.sampled_bytes, 0
