@@ -24,7 +24,6 @@ from learners.components.input_noise import relative_amplitude
 from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
-from learners.components.tiles import in_tiles
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
 from learners.data.rims import inside_rims, patch_keywords
@@ -40,6 +39,7 @@ from learners.loss_checks import (
 from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
 from learners.runtime.compiled import unwrap_compiled
 from learners.score_units import can_convert, convert, in_score_units
+from learners.tiles import in_tiles
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.abilities.network_traits import NetworkTraits, declared_by, traits_of
 from workflow.abilities.patches import RIM
@@ -47,7 +47,7 @@ from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
 from workflow.scoring.score_units import Units
 from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, POSITIONS, TARGET
+from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET
 
 log = logging.getLogger(__name__)
 
@@ -284,6 +284,8 @@ class Supervised:
             inputs.append(arrays[EDGE_LENGTH].to(inputs[0].device, non_blocking=True))
         own = network.network if isinstance(network, NetworkWithLoss) else network
         call = partial(self._call, network, patch_keywords(arrays, own))
+        if self.collate or EDGES in self.inputs:  # these are no grids
+            return call(inputs)
         return in_tiles(call, own, inputs, is_half=bool(self.autocast))
 
     def _call(

@@ -151,15 +151,16 @@ def _reach(
     changed = [field.copy() for field in fields]
     for field in changed:
         field[along(first, last, field)] = 2 * field[along(first, last, field)] + 1
-    places = _differing(function(changed), before, axis, length, UNCHANGED)
+    after = function([field.copy() for field in changed])
+    places = _differing(after, before, axis, length, UNCHANGED)
     if places and (places[0] == 0 or places[-1] == length - 1):
         return math.inf
     reach = max(0, first - places[0], places[-1] + 1 - last) if places else 0
 
     # Equal tiles would agree even if the function took a cell's size from the grid's.
     shorter = (length - 1) // (2 * BLOCK) * 2 * BLOCK
-    output = function([field[along(0, shorter, field)].copy() for field in fields])
-    places = _differing(output, before[along(0, shorter, before)], axis, shorter, ROUNDED)
+    output = function([field[along(0, shorter, field)].copy() for field in changed])
+    places = _differing(output, after[along(0, shorter, after)], axis, shorter, ROUNDED)
     return math.inf if any(reach < place < shorter - reach - 1 for place in places) else reach
 
 

@@ -144,6 +144,29 @@ def test_any_other_network_gives_the_result_of_the_whole_grid(function):
     assert_equal(tiled, whole)
 
 
+def test_a_random_network_repeats_its_draws_for_a_seed():
+    model = Supervised(network=Around(lambda x: x + torch.randn_like(x)))
+    network, drawn = model.build().eval(), []
+    for seed in (1, 1, 2):
+        torch.manual_seed(seed)
+        with torch.no_grad():
+            drawn.append(model.predict(network, {"input": torch.ones(1, 2, 99, 99)})["target"])
+    assert [torch.equal(drawn[0], other) for other in drawn[1:]] == [True, False]
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_a_field_at_rest_does_not_mislead_the_measurement(is_local):
+    function = (lambda x: x) if is_local else (lambda x: x * x.numel())
+    model = Supervised(network=Around(function))
+    network, sizes = model.build().eval(), []
+    state = {"input": torch.ones(1, 2, 132, 152)}
+    whole = model.predict(network, state)["target"].detach()
+    network.register_forward_pre_hook(lambda _, x: sizes.append(x[0].shape[2:]))
+    with torch.no_grad():
+        assert_equal(model.predict(network, state)["target"], whole)
+    assert ((132, 152) in sizes) != is_local
+
+
 @pytest.mark.parametrize(("reach", "is_wrong"), [(0, True), (math.inf, False)])
 def test_a_declared_reach_is_checked_and_can_forbid_tiles(reach, is_wrong, caplog):
     network = convolutions(dilation=2)

@@ -77,7 +77,7 @@ class Region:
 
 @dataclass(frozen=True)
 class Extent:
-    """The first `steps` of the data that are compared in a `region`, and the time of one."""
+    """The `steps` of the data that are compared in a `region`, and the time of one."""
 
     steps: Sequence[PlacedStep]
     region: Region
@@ -85,13 +85,17 @@ class Extent:
 
     @property
     def expected_s(self) -> float:
-        return self.step_s * _length(self.steps)
+        return self.step_s * length_of(self.steps)
 
 
 def affordable_extent(
     steps: Sequence[PlacedStep], predict: PredictMany, traits: NetworkTraits, within_s: float
 ) -> Extent:
-    """Prefer a long rollout to the whole grid. One step in a region is always affordable."""
+    """Choose among the newest steps. A long rollout is preferred to the whole grid.
+
+    One step in a region is always affordable.
+    """
+    steps = _newest(steps)
     first = steps[0].arrays
     grid = first[TARGET].shape[1:]
     whole = Region(grid, [*map(range, grid)], [*map(range, grid)])
@@ -110,17 +114,23 @@ def affordable_extent(
         cells = [sum(len(span.cells) for span in own) for own in spans] if spans else sizes
         return Extent(steps[:count], region, cell_s * math.prod(cells))
 
-    long = next((i for i in range(1, len(steps)) if _length(steps[:i]) >= LONG), len(steps))
+    long = next((i for i in range(1, len(steps)) if length_of(steps[:i]) >= LONG), len(steps))
     for count in range(long, 0, -1):
         if extent(count, whole).expected_s <= within_s:
             return extent(count, whole)
-        part = extent(count, Region.central(grid, axes, _length(steps[:count])))
+        part = extent(count, Region.central(grid, axes, length_of(steps[:count])))
         if part.expected_s <= within_s:
             return part
     return extent(1, smallest)
 
 
-def _length(steps: Sequence[PlacedStep]) -> int:
+def _newest(steps: Sequence[PlacedStep]) -> Sequence[PlacedStep]:
+    """Return those from the last start that leaves a long rollout, or else all."""
+    starts = (i for i in range(len(steps)) if length_of(steps[i:]) >= LONG)
+    return steps[max(starts, default=0) :]
+
+
+def length_of(steps: Sequence[PlacedStep]) -> int:
     """Return the model steps from the start of the first to the end of the last."""
     return steps[-1].position - steps[0].position + 1
 

@@ -30,7 +30,7 @@ from workflow.scoring.rollouts import (
 from workflow.scoring.score_units import scoring_of
 from workflow.training.validation.declarations import Declarations, DomainReport
 from workflow.training.validation.previews import FieldPreview, Pictures
-from workflow.training.validation.regions import RegionRollout, affordable_extent
+from workflow.training.validation.regions import RegionRollout, affordable_extent, length_of
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.training.validation.whole_outputs import LONG
 from workflow.types import Array, Sample
@@ -158,14 +158,14 @@ class _Rollouts:
         extent = affordable_extent(steps, self._predict, traits, max(following_s, request.long_s))
         region, began = extent.region, time.monotonic()
         if region.is_whole:
-            all_s = extent.step_s * (steps[-1].position - steps[0].position + 1)
+            all_s = extent.step_s * length_of(steps)
             restarts = further_starts(steps) if COMPARED * all_s < following_s else []
             evaluator = self._evaluator(self._predict, steps, restarts)
             planned = steps if all_s < following_s else extent.steps
             beyond_s = request.within_s / 3
         else:
             self._where = region.describe(request.preview.axes)
-            predict = RegionRollout(self._predict, region, steps[0].arrays, history)
+            predict = RegionRollout(self._predict, region, extent.steps[0].arrays, history)
             evaluator = self._evaluator(predict, steps, [])
             planned = [
                 s._replace(arrays=region.crop(s.arrays, region.scored)) for s in extent.steps
@@ -174,7 +174,7 @@ class _Rollouts:
             evaluator.note(IN_REGION.format(self._where, "x".join(map(str, region.grid))))
         allowed_s = max(following_s, MISJUDGED * extent.expected_s)
         self._follow(evaluator, planned, _Deadline(began + allowed_s))
-        if planned[-1].position < min(steps[-1].position, steps[0].position + LONG - 1):
+        if length_of(planned) < min(length_of(steps), LONG):
             evaluator.note_lack_of_time()
         beyond_s = beyond_s if beyond_s > extent.step_s else 0.0
         return evaluator.conclude(request.channels, clock=_Deadline(time.monotonic() + beyond_s))

@@ -19,7 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from workflow.abilities.network_traits import declared_by
+from learners.networks import seeded_rng
+from workflow.abilities.network_traits import NetworkTraits, declared_by
 from workflow.arrays import locality
 from workflow.arrays.locality import Locality, Span
 from workflow.types import Array
@@ -29,8 +30,8 @@ log = logging.getLogger(__name__)
 TOLERANCE, HALF_TOLERANCE = 1e-4, 3e-2  # of a tile's RMS, in float32 and with autocast
 Forward = Callable[[Sequence[Tensor]], Tensor]
 
-# What has last worked for a network, or None if it needs the whole grid.
-_KNOWN = WeakKeyDictionary[nn.Module, list[Locality] | None]()
+# By network and grid, what has last worked, or None if it needs the whole grid.
+_KNOWN = WeakKeyDictionary[nn.Module, dict[tuple[int, ...], list[Locality] | None]]()
 
 
 def in_tiles(
@@ -49,22 +50,16 @@ def in_tiles(
     if torch.is_grad_enabled() or _is_traced(inputs) or getattr(network, "training", True):
         return forward(inputs)
     tiles = _Tiles(forward, inputs, HALF_TOLERANCE if is_half else TOLERANCE)
-    if math.prod(tiles.grid) <= locality.FEWEST_CELLS or _KNOWN.get(network, ()) is None:
+    if math.prod(tiles.grid) <= locality.FEWEST_CELLS:
         return forward(inputs)
-    traits = declared_by(network)
-    if traits is not None and traits.reach is not None:
-        wraps = traits.periodic_axes(len(tiles.grid))
-        is_unknown = traits.periodic is None
-        axes = [Locality(traits.reach, traits.stride, flag or is_unknown) for flag in wraps]
-        if (output := tiles.compute(axes)) is not None:
-            return output
-        log.warning(
-            "%s sees further than its traits declare, so it gets the whole grid at once.",
-            type(network).__name__,
-        )
-    elif (output := _with_measured_reach(tiles, network)) is not None:
+    known = _KNOWN.setdefault(network, {})
+    if known.get(tiles.grid, ()) is None:
+        return forward(inputs)
+    with seeded_rng(0, inputs[0].device):  # a random network must not use up its draws in vain
+        output = _with_any_reach(tiles, network, known)
+    if output is not None:
         return output
-    _KNOWN[network] = None
+    known[tiles.grid] = None
     return forward(inputs)
 
 
@@ -73,15 +68,32 @@ def _is_traced(inputs: Sequence[Tensor]) -> bool:
     return bool(is_recorded or torch.overrides.has_torch_function(inputs))
 
 
-def _with_measured_reach(tiles: _Tiles, network: nn.Module) -> Tensor | None:
-    """Training can widen the reach, so one that fails is measured again."""
-    known = _KNOWN.get(network)
+def _with_any_reach(
+    tiles: _Tiles, network: nn.Module, known: dict[tuple[int, ...], Any]
+) -> Tensor | None:
+    """Training can widen a measured reach, so one that fails is measured again."""
+    traits = declared_by(network)
+    if traits is not None and traits.reach is not None:
+        return _with_declared_reach(tiles, traits, traits.reach, type(network).__name__)
     with suppress(Exception):  # a network for one grid refuses others in its own way
-        if known and len(known) == len(tiles.grid) and (output := tiles.compute(known)) is not None:
+        if tiles.grid in known and (output := tiles.compute(known[tiles.grid])) is not None:
             return output
-        measured = _KNOWN[network] = tiles.measure()
+        measured = known[tiles.grid] = tiles.measure()
         return tiles.compute(measured)
     return None
+
+
+def _with_declared_reach(
+    tiles: _Tiles, traits: NetworkTraits, reach: float, name: str
+) -> Tensor | None:
+    wraps = traits.periodic_axes(len(tiles.grid))
+    axes = [Locality(reach, traits.stride, flag or traits.periodic is None) for flag in wraps]
+    output = tiles.compute(axes)
+    if output is None and locality.divide(tiles.grid, axes):
+        log.warning(
+            "%s sees further than its traits declare, or is random. It gets the whole grid.", name
+        )
+    return output
 
 
 class _Tiles:
@@ -110,10 +122,10 @@ class _Tiles:
         return locality.measure(function, crop, self.grid)
 
     def compute(self, axes: Sequence[Locality]) -> Tensor | None:
-        """Return the output, or None if two tiles disagree."""
+        """Return the output, or None if the grid is too small or two tiles disagree."""
         spans = locality.divide(self.grid, axes)
         if spans is None:
-            return self._forward(self._inputs)
+            return None
         output = None
         samples = len(self._inputs[0])
         for sample, tile in itertools.product(range(samples), itertools.product(*spans)):
