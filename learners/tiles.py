@@ -23,6 +23,7 @@ from learners.networks import seeded_rng
 from workflow.abilities.network_traits import NetworkTraits, declared_by
 from workflow.arrays import locality
 from workflow.arrays.locality import Locality, Span
+from workflow.streams.sst.tuning import mapping_large_blocks
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -55,7 +56,8 @@ def in_tiles(
     known = _KNOWN.setdefault(network, {})
     if known.get(tiles.grid, ()) is None:
         return forward(inputs)
-    with seeded_rng(0, inputs[0].device):  # a random network must not use up its draws in vain
+    # A random network must not use up its draws in vain.
+    with seeded_rng(0, inputs[0].device), mapping_large_blocks():
         output = _with_any_reach(tiles, network, known)
     if output is not None:
         return output

@@ -20,12 +20,15 @@ import ctypes
 import os
 import socket
 import stat
-from collections.abc import Mapping
+import threading
+from collections.abc import Iterator, Mapping
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
 LOST_HOST_S = 30  # without an acknowledgement from another host
 EVERY = 16  # steps between socket scans while the open files seem unchanged
 KEPT_BYTES = 2**31 - 1  # free heap to keep before trimming; the largest C int
+MAPPINGS = 2**16  # glibc's default of M_MMAP_MAX
+_KEEPING = threading.Event()
 
 
 TUNABLES, CACHE = "GLIBC_TUNABLES", "glibc.malloc.tcache_count"
@@ -50,6 +53,22 @@ def keep_freed_memory() -> None:
     if mallopt is not None:
         mallopt(M_TRIM_THRESHOLD, KEPT_BYTES)
         mallopt(M_MMAP_MAX, 0)
+        _KEEPING.set()
+
+
+@contextlib.contextmanager
+def mapping_large_blocks() -> Iterator[None]:
+    """Suspend `keep_freed_memory` for blocks of many sizes, whose gaps would double the heap."""
+    if not _KEEPING.is_set():
+        yield
+        return
+    release_freed_memory()
+    ctypes.CDLL(None).mallopt(M_MMAP_MAX, MAPPINGS)
+    try:
+        yield
+    finally:
+        keep_freed_memory()
+        release_freed_memory()
 
 
 def release_freed_memory() -> None:
