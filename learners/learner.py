@@ -73,7 +73,10 @@ class TorchLearner(ValidatingReplica):
         last_step: Training step of the last applied update.
         strict: Whether a gradient may use only deterministic kernels.
         all_used: The next update flags no parameter as unused, so `step` need not read the flags.
+        rate_factor: On the learning rate of the next updates; see `learners.cooldown`.
     """
+
+    rate_factor = 1.0
 
     def __init__(
         self,
@@ -197,7 +200,7 @@ class TorchLearner(ValidatingReplica):
             gradients = self._optimizer_plugin.clip(flat[: layout.gradient_size])
             layout.set_gradients(flat, gradients, all_used=self.all_used)
             self.all_used = False
-            self._optimizer.step(step)
+            self._optimizer.step(step, self.rate_factor)
             layout.clear_gradients()
             if self._buffer_size:
                 self._buffers.add(flat[layout.buffer_offset :])

@@ -605,6 +605,8 @@ class Worker:
         elif self._learner is not None:
             names = [gradient.name for gradient in block.steps[step]]
             all_used = self._reduction is not None and self._reduction.all_used
+            if isinstance(self.wrapped, TorchLearner):
+                self.wrapped.rate_factor = block.rate_factors.get(step, 1.0)
             self._updating = True
             report.lr = self._learner.apply(step, update, names, all_used=all_used)
             self._updating = False

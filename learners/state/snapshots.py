@@ -167,16 +167,29 @@ class OptimizerState:
         """The parameter groups, if the optimizer has any."""
         return getattr(self._optimizer, "param_groups", [])
 
-    def step(self, number: int) -> None:
-        """Run the optimizer for training step `number`."""
+    def step(self, number: int, rate_factor: float = 1.0) -> None:
+        """Run the optimizer for training step `number`, with a factor on its learning rates."""
         if hasattr(self._optimizer, "at"):
             self._optimizer.at(number)
         if (groups := self.groups) and groups[0].get("lr") is not None:
             self.lr = float(groups[0]["lr"])
-        self._optimizer.step()
+        if rate_factor == 1:
+            self._optimizer.step()
+        else:
+            self._shortened_step(rate_factor)
         self._step = number
         if hasattr(self._optimizer, "at") and groups and groups[0].get("lr") is not None:
             self._shared.adapts_lr |= float(groups[0]["lr"]) != self.lr
+        if self.lr is not None:
+            self.lr *= rate_factor
+
+    @torch.no_grad()
+    def _shortened_step(self, factor: float) -> None:
+        """Go only a part of the way, which suits optimizers that set their own rates too."""
+        parameters = [p for p in self._parameters.values() if p.requires_grad]
+        before = [parameter.clone() for parameter in parameters]
+        self._optimizer.step()
+        torch._foreach_lerp_([*parameters], before, 1 - factor)
 
     def arrays(self) -> dict[str, Array]:
         """Return copies of all state entries; empty before the first step."""

@@ -154,6 +154,7 @@ class Block:
         traced: Whether no value is relayed, and the ranks hash all that they have sent and received
             if they disagree. That locates a dispute.
         disputes: Pairs of ranks that ignore each other's digests.
+        rate_factors: For each step of a cooldown, the factor on its learning rate.
         queued: It was sent during the previous block. Only a rank that finished that one runs it.
     """
 
@@ -174,6 +175,7 @@ class Block:
     checks: Checks = field(default_factory=Checks)
     traced: bool = False
     disputes: tuple[tuple[int, int], ...] = ()
+    rate_factors: Mapping[int, float] = field(default_factory=dict)
     queued: bool = False
 
     @cached_property

@@ -319,6 +319,11 @@ class LearnersConfig(ConfigSection):
         description="A `torch.optim.lr_scheduler` class, advanced once per training step. "
         "A [length](pytorch.md#the-length-of-a-schedule) of `auto` is that of the run.",
     )
+    cooldown: bool = Field(
+        False,
+        description="Lower the learning rate linearly to zero during `limits.steps_after_end`, on "
+        "top of any `schedule`.",
+    )
     ema: Annotated[float, Field(gt=0, lt=1)] | None = Field(
         None,
         description="Decay per step of a moving average of the weights, such as 0.999. Validation, "
@@ -330,7 +335,11 @@ class LearnersConfig(ConfigSection):
     attacks: dict[int, PlugIn] = Field(
         {}, description="Attack plug-ins by learner index, for experiments with Byzantine workers."
     )
-    threads: SmallCount = Field(1, description="Number of torch threads per learner.")
+    threads: SmallCount | Literal["auto"] = Field(
+        1,
+        description="Number of torch threads per learner. `auto` shares out this machine's cores "
+        "if the source is finished files, and is 1 beside a simulation.",
+    )
     deterministic: bool = Field(
         False,
         description="Use PyTorch's slower deterministic kernels on GPUs, so that a run can be "
@@ -350,6 +359,11 @@ class LearnersConfig(ConfigSection):
         description="Maximum number of restarts per hour, over actors of all kinds. Actors that "
         "are lost together, as with their node, count as one.",
     )
+
+    @property
+    def thread_count(self) -> int:
+        """`threads`, in which a plan has replaced `auto`."""
+        return 1 if self.threads == "auto" else self.threads
 
 
 class FaultConfig(ConfigSection):
@@ -433,6 +447,11 @@ class LimitsConfig(ConfigSection):
 
     max_steps: Steps | None = Field(
         None, description="Stop after this many training steps. Unlimited by default."
+    )
+    steps_before_end: Steps | None = Field(
+        None,
+        description="If the length of the source is known, lower `replay.batches_per_sample` so "
+        "that reading all of it takes at most this many training steps.",
     )
     steps_after_end: StepsOrZero = Field(
         0, description="Additional training steps from replay after the stream ends."

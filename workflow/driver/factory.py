@@ -184,7 +184,7 @@ class ActorFactory:
             "optimizer": self._plan.optimizer,
             "seed": self._config.seed,
             "attack": self._plan.attacks.get(actor_index(name)),
-            "threads": self._config.learners.threads,
+            "threads": self._config.learners.thread_count,
             **learner_options(self._config, self._plan.learner),
         }
         if self._config.learners.ema is not None:

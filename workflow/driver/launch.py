@@ -23,6 +23,7 @@ from workflow.driver.checkpoints.resume import (
 )
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.planning.plan import Plan, plan
+from workflow.driver.planning.recipe import with_earlier_threads
 from workflow.driver.planning.schedule_length import with_earlier_length
 from workflow.driver.run import make_run
 from workflow.driver.source.departure import announcing_start
@@ -75,7 +76,7 @@ def _planned(
         if saved is not None and any("unroll" in override for override in overrides):
             loaded = curriculum.with_adapted_validation(loaded, load_config(config))
         if continued is not None:
-            loaded = with_earlier_length(loaded, continued)
+            loaded = with_earlier_threads(with_earlier_length(loaded, continued), continued)
         built = _plan_of(loaded, config)
         check_loggers(built.config)
         has_readers = not (inline or actors_compute(loaded.source, inline=False))

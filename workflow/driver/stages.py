@@ -70,7 +70,7 @@ def _arguments(plan: Plan) -> dict[str, Any]:
         "model": plan.model,
         "optimizer": plan.optimizer,
         "seed": plan.config.seed,
-        "threads": plan.config.learners.threads,
+        "threads": plan.config.learners.thread_count,
     }
 
 

@@ -39,9 +39,9 @@ from workflow.driver.planning.chain_defaults import (
     with_source_defaults,
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields
-from workflow.driver.planning.recipe import with_learning_rate
+from workflow.driver.planning.recipe import with_learning_rate, with_threads
 from workflow.driver.planning.rules import RULES, accepts_count, build_rule, check_rule
-from workflow.driver.planning.run_length import RunLength, estimate_length
+from workflow.driver.planning.run_length import RunLength, estimate_length, with_step_limit
 from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.planning.topology import (
@@ -244,7 +244,7 @@ class Plan:
             division=self.division,
             sends_weights=reducer.sends == "weights",
             optimizer=self.optimizer,
-            threads=self.config.learners.threads,
+            threads=self.config.learners.thread_count,
             attacks=bool(self.attacks or self.reducer_attacks),
         )
 
@@ -319,10 +319,12 @@ def _plan(config: Config) -> Plan:
     sampler = build_sampler(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")
     _check_average(config, learner)
+    _check_cooldown(config, learner)
     check_callbacks(config, learner)
     rule = build_rule(config.reducer)
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
+    config = with_threads(with_step_limit(config, chain, schema))
     estimate = partial(estimate_length, config, chain, schema)
     config, length, auto_steps = with_schedule_length(config, estimate)
     config = with_learning_rate(config, model)
@@ -410,6 +412,17 @@ def _check_average(config: Config, learner: Any) -> None:
         )
     if "ema" not in (plugins.parameters_of(learner) or ("ema",)):
         raise ConfigError(f"learners.ema: '{config.learners.use}' does not take the argument ema.")
+
+
+def _check_cooldown(config: Config, learner: Any) -> None:
+    if not config.learners.cooldown:
+        return
+    updates_in_parts = config.learners.stages is not None or config.reducer.sends == "weights"
+    if updates_in_parts or not hasattr(learner, "rate_factor"):
+        raise ConfigError(
+            "learners.cooldown needs learners of the class TorchLearner that update the whole "
+            "model. Remove it, or learners.use, learners.stages and reducer.sends: weights."
+        )
 
 
 def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:

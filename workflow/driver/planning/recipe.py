@@ -1,15 +1,18 @@
-"""The recommended training settings, and the rate of `Soap` for `lr: auto`."""
+"""The recommended training settings, and the values of `lr: auto` and `threads: auto`."""
 
 from __future__ import annotations
 
 import logging
+import os
+from pathlib import Path
 from typing import Any
 
 from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import TakesOwnOutput, supports
-from workflow.config.loader import Config
+from workflow.config.loader import Config, load_config
 from workflow.errors import ConfigError
+from workflow.state.checkpoint import list_checkpoints
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +24,34 @@ SOAP = "learners.components.soap:Soap"
 OTHER_RATE = 0.01  # a transformer collapses at the rate of the U-Net
 PRETRAINED_RATE = 0.002
 FULL_BATCH = 8  # with smaller batches, the full rate spoils the rollouts of a U-Net
+MOST_THREADS = 4  # that a small network can use
+
+
+def with_threads(config: Config) -> Config:
+    """Return the config with a number for `learners.threads: auto`.
+
+    It does not depend on the machine's load, because the threads decide how a gradient is rounded.
+    """
+    if config.learners.threads != AUTO:
+        return config
+    source = config.source
+    is_generated = source.producer is not None or source.follow or source.simulation_can_wait
+    if is_generated or config.cluster.address is not None:
+        return _with_thread_count(config, 1)
+    share = len(os.sched_getaffinity(0)) // config.learners.count
+    return _with_thread_count(config, max(1, min(share, MOST_THREADS)))
+
+
+def with_earlier_threads(config: Config, folder: Path) -> Config:
+    """Give `auto` the threads that it has in the run of a folder, if there is one."""
+    if config.learners.threads != AUTO or not list_checkpoints(folder):
+        return config
+    return _with_thread_count(config, load_config(folder / "config.yaml").learners.thread_count)
+
+
+def _with_thread_count(config: Config, threads: int) -> Config:
+    learners = config.learners.model_copy(update={"threads": threads})
+    return config.model_copy(update={"learners": learners})
 
 
 def with_learning_rate(config: Config, model: Any) -> Config:

@@ -17,6 +17,7 @@ from workflow import streams
 from workflow.abilities.source_abilities import ListsOutputs
 from workflow.abilities.transform_abilities import SelectsBoxes, supports
 from workflow.config.loader import Config
+from workflow.config.schema import ReplayRatioRange
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.driver.plugin_abilities import HasBoxIndices
 from workflow.ensemble.design import Design, MemberSpec
@@ -89,6 +90,19 @@ def estimate_length(
         return RunLength(samples, unknown="the steps follow the speed of the simulation")
     steps = tally.steps_for(samples)
     return RunLength(samples, min(steps, config.limits.max_steps or steps), "")
+
+
+def with_step_limit(config: Config, chain: Sequence[Transform], schema: SourceSchema) -> Config:
+    """Lower the batches per sample to fit `limits.steps_before_end`, if the steps are known."""
+    limit, rate = config.limits.steps_before_end, config.replay.batches_per_sample
+    if limit is None or isinstance(rate, ReplayRatioRange):
+        return config
+    length = estimate_length(config, chain, schema)
+    if not (length.steps and length.samples) or length.samples * rate <= limit * config.parts:
+        return config
+    fitting = limit * config.parts / length.samples
+    replay = config.replay.model_copy(update={"batches_per_sample": fitting})
+    return config.model_copy(update={"replay": replay})
 
 
 class _Tally:

@@ -358,6 +358,9 @@ class DataParallelPlanner:
     def _request(self, assignment: Assignment, steps: Sequence[PreparedStep]) -> Request:
         """Return the calls of `Worker.train` for a block, and remember it for its review."""
         block = assignment.block
+        if self._config.learners.cooldown:
+            factors = {one.step: one.share_left for one in steps if one.share_left < 1}
+            block = replace(block, rate_factors=factors)
         shared = SharedArgument(block)
         arguments = []
         for rank, batches in enumerate(_inputs_by_rank(assignment, steps)):

@@ -258,6 +258,7 @@ class BatchScheduler:
             prepared.requested = True
             prepared.moments = self.statistics.for_batches()
             prepared.after_end = self.pacing.has_ended
+            prepared.share_left = self.pacing.share_left(prepared.step)
             known = prepared.step - self._lag
             losses.append(self.losses.pop(known, {}))
             for part in prepared.resting & losses[-1].keys():  # it gets them with its next draw
@@ -596,6 +597,7 @@ class BatchScheduler:
         for saved in state["prepared"]:
             prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
             prepared.after_end = self.pacing.has_ended
+            prepared.share_left = self.pacing.share_left(prepared.step)
             for part, manifest in saved["manifests"].items():
                 prepared.manifests[int(part)] = BatchManifest.from_mapping(manifest)
                 if batch := batches.get(f"{saved['step']}/{part}"):

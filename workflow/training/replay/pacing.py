@@ -129,6 +129,12 @@ class Pacing:
         """The total number of training steps due so far."""
         return self.steps_for(self.samples, after_end=self.after_end)
 
+    def share_left(self, step: int) -> float:
+        """Return the share of the steps after the end that remain, with this one; 1 before them."""
+        if not (self.has_ended and self.after_end):
+            return 1.0
+        return min(1.0, max(1, self.owed - step) / self.after_end)
+
     @property
     def skipped(self) -> int:
         """The steps that the samples so far allowed, but for which the stall budget had no time."""

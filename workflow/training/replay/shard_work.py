@@ -114,6 +114,7 @@ class PreparedStep:
     moments: Mapping[str, Array] = field(default_factory=dict)  # that normalise its micro-batches
     moments_before: Mapping[str, Array] = field(default_factory=dict)  # set once it is finished
     after_end: bool = False  # it is drawn after the end of the stream
+    share_left: float = 1.0  # see `Pacing.share_left`
 
 
 @dataclass

@@ -41,7 +41,7 @@ class StepwiseFactory(ActorFactory):
             arguments |= {
                 "use": kind,
                 "optimizer": self._plan.optimizer,
-                "threads": self._config.learners.threads,
+                "threads": self._config.learners.thread_count,
             }
             kind = OptimizerShardReducer
         return kind, arguments
