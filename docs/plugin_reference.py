@@ -45,7 +45,13 @@ SECTIONS = {
     "Models": ("`learners.model`", ["learners."]),
     "Networks and losses": (
         "the settings of a model, such as `network`, `loss`, `flow` and `distance`",
-        ["learners.unet:", "learners.graph_network:", "learners.flows:", "learners.components."],
+        [
+            "learners.gated_net:",
+            "learners.unet:",
+            "learners.graph_network:",
+            "learners.flows:",
+            "learners.components.",
+        ],
     ),
     "Optimizers": ("`learners.optimizer`", ["learners.optimizers:"]),
     "Schedules": ("`learners.schedule`", ["learners.torch_optim:"]),
@@ -82,6 +88,7 @@ PLUGINS = {
     "learners.components.losses": "RelativeError RootMeanSquareError",
     "learners.deploy.skipping": "StochasticSkipping",
     "learners.flows": "Conditional Joint",
+    "learners.gated_net": "GatedNet",
     "learners.graph_network": "GraphNetwork",
     "learners.inversion": "SpectrumInversion",
     "learners.mixture": "CloudMixture",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice, zip_longest
@@ -20,26 +21,28 @@ from learners.components.field_memory import (
     set_channel_count,
     with_memory,
 )
-from learners.components.input_noise import relative_amplitude
+from learners.components.input_noise import pink, relative_amplitude
 from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
 from learners.data.rims import inside_rims, patch_keywords
-from learners.data.unrolling import TrainingRollout, mean_over_steps
+from learners.data.unrolling import TrainingRollout, advanced, mean_over_steps
 from learners.graph_network import LAYERS, GraphNetwork
-from learners.loss_checks import (
+from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
+from learners.runtime.compiled import unwrap_compiled
+from learners.runtime.environment import full_float32
+from learners.score_units import can_convert, convert, in_score_units
+from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
+from learners.supervision.loss_checks import (
     COUNTS_INVALID,
     LossFindings,
     loss_operations,
     unfit_labels,
     unreachable_target,
 )
-from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
-from learners.runtime.compiled import unwrap_compiled
-from learners.score_units import can_convert, convert, in_score_units
-from learners.tiles import in_tiles
+from learners.supervision.tiles import in_tiles
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.abilities.network_traits import NetworkTraits, declared_by, traits_of
 from workflow.abilities.patches import RIM
@@ -53,6 +56,7 @@ log = logging.getLogger(__name__)
 
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
+FREE_WEIGHT = 0.5  # of the loss of a free rollout
 LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
 
@@ -78,6 +82,8 @@ class Supervised:
             name entries of its result.
         arrays: The sample arrays that `collate` receives; by default `inputs` and `target`.
         autocast: Run `forward` in this precision. Weights and loss stay float32.
+        tf32: If false, a GPU computes in full float32, also in `load_model`. Otherwise PyTorch's
+            settings apply, which by default round the inputs of convolutions to three digits.
         init_from: File or run folder with the initial weights.
         init_strict: If false, load the weights of `init_from` that match in name and shape, and
             list the others.
@@ -90,6 +96,10 @@ class Supervised:
             training.
         relative_noise: Add noise to a quarter of the samples, of this many times the model's own
             error on each, but at most the sample's change in one step.
+        pink_noise: Give both kinds of noise on a grid more power in longer waves, so that the model
+            learns to damp errors of all sizes.
+        free_rollout: Now and then, roll one sample out for this many steps, and train the model to
+            keep it near the data's range. A field that grows steadily is left alone.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
             prediction keeps. That is the sum over the whole grid, and not over a training patch.
         predict_change: The network's output is the change since the latest input frame, in units
@@ -133,14 +143,20 @@ class Supervised:
     input_frames: int = 0
     network_seed: int | None = None
     inner_changes: bool = False
+    tf32: bool = True
+    pink_noise: bool = False
+    free_rollout: int | None = None
 
     def __post_init__(self) -> None:
         for name, level in (("noise", self.noise), ("relative_noise", self.relative_noise)):
             if not 0 <= level < float("inf"):
                 raise ConfigError(f"{name} must be 0 or more, got {level}.")
+        if self.pink_noise and EDGES in self.inputs:
+            raise ConfigError("pink_noise needs a grid, but the inputs are those of a mesh.")
         if min(self.conserved, default=0) < 0:
             raise ConfigError(f"conserved counts channels from 0, got {[*self.conserved]}.")
-        for name, count in (("segment", self.segment), ("memory", self.memory)):
+        for name in ("segment", "memory", "free_rollout"):
+            count = getattr(self, name)
             if count is not None and count < 1:
                 raise ConfigError(f"{name} must be at least 1, got {count}.")
         if self.segment and self.pushforward:
@@ -245,6 +261,8 @@ class Supervised:
             vars(network)[LOSS] = loss  # not as a submodule, which nn.Sequential would call
         if self.predict_change:
             add_change_scale(network)
+        if self.free_rollout:
+            add_range(network)
         if self.memory:
             add_channel_count(network)
         return network
@@ -294,10 +312,7 @@ class Supervised:
         if self.predict_change or self.conserved:  # a network may work in place
             named = zip_longest(self.inputs, inputs)
             inputs = [x.clone() if name == INPUT else x for name, x in named]
-        if self.autocast:
-            with torch.autocast(inputs[0].device.type, torch.bfloat16):
-                output = network(*inputs, **keywords)
-        else:
+        with self._precision(inputs[0]):
             output = network(*inputs, **keywords)
         if not isinstance(output, Tensor):
             raise ConfigError(
@@ -305,6 +320,11 @@ class Supervised:
                 f"{type(output).__name__}."
             )
         return output.float() if output.is_floating_point() else output
+
+    def _precision(self, like: Tensor) -> AbstractContextManager[object]:
+        if self.autocast:
+            return torch.autocast(like.device.type, torch.bfloat16)
+        return nullcontext() if self.tf32 or torch.compiler.is_compiling() else full_float32()
 
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
@@ -314,7 +334,11 @@ class Supervised:
         Samples of several steps add the terms "first_step" and "last_step".
         """
         if self.input_frames:
-            return self._rollout_losses(network, arrays, generator)
+            terms = self._rollout_losses(network, arrays, generator)
+            excess = self._free_loss(network, arrays, training=generator is not None)
+            if excess is not None:  # only its gradient, so that the curve of the loss has no spikes
+                terms["total"] = terms["total"] + FREE_WEIGHT * (excess - excess.detach())
+            return terms
         # The result of `collate` need not be a mapping, and has no masks.
         keywords = self._loss_keywords(arrays, training=generator is not None)
         output, valid = self.predict(network, arrays)[self.target], None
@@ -346,7 +370,7 @@ class Supervised:
             set_channel_count(network, rollout.latest_frame().shape[1])
         trained = range(rollout.steps)
         if generator is not None and self.noise:
-            rollout.add_noise(lambda frames: self.noise * _normal_like(frames, generator))
+            rollout.add_noise(lambda frames: self.noise * self._noise_like(frames, generator))
         if generator is not None and self.predict_change and not self.keep_statistics:
             update_change_scale(network, *rollout.first_change())
         if generator is not None and self.relative_noise:
@@ -366,6 +390,31 @@ class Supervised:
         means = mean_over_steps(finished)
         return means | {"total": gradients.attach(means["total"])}
 
+    def _free_loss(
+        self, network: nn.Module, arrays: Mapping[str, Tensor], *, training: bool
+    ) -> Tensor | None:
+        """Roll out the sample that varies most, if that is due."""
+        if not self.free_rollout:
+            return None
+        rollout = TrainingRollout(arrays, self.input_frames)
+        latest = rollout.latest_frame()
+        low, high, _ = range_buffer(network, latest.shape[1])
+        if not (training and note_batch(network, rollout.true_frames(), self.free_rollout)):
+            return None
+        chosen = int(latest.flatten(2).var(dim=2, correction=0).sum(dim=1).argmax())
+        sample = {name: array[chosen, None] for name, array in rollout.arrays(0).items()}
+
+        def predict(own: Mapping[str, Tensor]) -> Tensor:
+            return self._scored(own, self.predict(network, own)[TARGET])[0]
+
+        scale = change_scale(network, latest) if self.predict_change else 1.0
+        free = FreeRollout(partial(advanced, arrays=sample, predict=predict), low, high, scale)
+        return free.loss(sample[INPUT][:, : self.input_frames * len(low)], self.free_rollout)
+
+    def _noise_like(self, frames: Tensor, generator: torch.Generator) -> Tensor:
+        white = _normal_like(frames, generator)
+        return pink(white) if self.pink_noise else white
+
     def _add_relative_noise(
         self, network: nn.Module, rollout: TrainingRollout, generator: torch.Generator
     ) -> None:
@@ -377,7 +426,7 @@ class Supervised:
         error = output - first[TARGET]
         draws = _normal_like(change.flatten(1)[:, 0], generator)
         amplitude = relative_amplitude(self.relative_noise, error, change, scored, draws)
-        frames = [amplitude * _normal_like(change, generator) for _ in range(self.input_frames)]
+        frames = [amplitude * self._noise_like(change, generator) for _ in range(self.input_frames)]
         # The model could not remove noise from an integral that it keeps.
         frames = [keeping_integrals(noise, self.conserved, valid) for noise in frames]
         rollout.add_noise(lambda _: torch.cat(frames, dim=1))

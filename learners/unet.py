@@ -9,10 +9,10 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from learners.components.grids import CONVOLUTIONS, check_fields, periodic_flags
 from workflow.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
-CONVOLUTIONS = {1: nn.Conv1d, 2: nn.Conv2d, 3: nn.Conv3d}
 FUNCTIONS = {1: nn.functional.conv1d, 2: nn.functional.conv2d, 3: nn.functional.conv3d}
 LEARNING_RATE = 0.08
 
@@ -57,18 +57,11 @@ class UNet(nn.Module):
     ) -> None:
         super().__init__()
         inputs = history * channels + extra_channels
-        if dimensions not in CONVOLUTIONS:
-            raise ConfigError(f"UNet.dimensions must be 1, 2 or 3, got {dimensions}.")
+        wraps = periodic_flags("UNet", periodic, dimensions)
         if min(channels, inputs, width) < 1 or min(history, extra_channels, levels) < 0:
             raise ConfigError(
                 "UNet needs an input channel, channels and width of at least 1, and no negative "
                 "history, extra_channels or levels."
-            )
-        wraps = [*periodic] if isinstance(periodic, Sequence) else [periodic] * dimensions
-        if len(wraps) != dimensions or not all(flag in (True, False) for flag in wraps):
-            raise ConfigError(
-                f"UNet.periodic must be true, false or a list of {dimensions} such values, one per "
-                f"axis, got {periodic!r}."
             )
         self.periodic = wraps
         # A convolution pads all of its axes in one way.
@@ -112,12 +105,7 @@ class UNet(nn.Module):
 
         `periodic` replaces that setting for one call.
         """
-        if fields.ndim != self._dimensions + 2 or fields.shape[1] != self._inputs:
-            raise ConfigError(
-                f"UNet expects {self._inputs} input channels on a {self._dimensions}-D grid, but a "
-                f"sample has shape {tuple(fields.shape[1:])}. Set channels, history, "
-                "extra_channels and dimensions to match."
-            )
+        check_fields("UNet", fields, self._inputs, self._dimensions)
 
         def convolve(layer: Any, x: Tensor) -> Any:
             if periodic is None:

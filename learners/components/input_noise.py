@@ -10,6 +10,21 @@ from torch import Tensor
 from learners.components.integrals import spatial_mean
 
 NOISY_SHARE = 0.25  # of the samples; the others keep the model accurate on clean input
+LONGEST_WAVE = 32  # cells; longer waves of pink noise have about equal power
+
+
+def pink(white: Tensor) -> Tensor:
+    """Give noise (batch, channels, *grid) a power that falls as 1 / wavenumber, and its variance.
+
+    White noise lies almost wholly in the shortest waves, but errors grow in longer ones too.
+    """
+    grid, axes = white.shape[2:], [*range(2, white.ndim)]
+    by_axis = [torch.fft.fftfreq(length, device=white.device) for length in grid]
+    wavenumbers = torch.stack(torch.meshgrid(*by_axis, indexing="ij")).norm(dim=0)
+    power = 1 / (wavenumbers + 1 / LONGEST_WAVE) ** float(__import__("os").environ.get("COLOR", 1))
+    gain = (power / power.mean()).sqrt()
+    coloured: Tensor = torch.fft.ifftn(torch.fft.fftn(white, dim=axes) * gain, dim=axes).real
+    return coloured
 
 
 def relative_amplitude(

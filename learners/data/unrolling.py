@@ -45,6 +45,10 @@ class TrainingRollout:
             self._valid_given = arrays[INPUT + VALID][:, end:].tensor_split(self.steps, dim=1)
             self._valid_start = latest_frame(self._valid_frames, history, self._channels)
 
+    def true_frames(self) -> Tensor:
+        """Return the targets of all samples and steps, (frames, channels, *grid)."""
+        return self._by_step[TARGET].flatten(0, 1)
+
     def first_change(self) -> tuple[Tensor, Tensor | None]:
         """Return the true change in the first step, and the cells in which it is valid."""
         return self._by_step[TARGET][:, 0] - self.latest_frame(), self._valid_target(0)
@@ -95,6 +99,18 @@ class TrainingRollout:
             self._frames = output
         else:
             self._frames = torch.cat([self._frames[:, self._channels :], output], dim=1)
+
+
+def advanced(
+    frames: Tensor, arrays: Mapping[str, Tensor], predict: Callable[[dict[str, Tensor]], Tensor]
+) -> Tensor:
+    """Return the frames of some states after a step. All else is that of one sample's `arrays`."""
+    own = {name: array.expand(len(frames), *array.shape[1:]) for name, array in arrays.items()}
+    own[INPUT] = torch.cat([frames, own[INPUT][:, frames.shape[1] :]], dim=1)
+    output = predict(own)
+    if TARGET + VALID in own:
+        output = output * own[TARGET + VALID]
+    return torch.cat([frames[:, output.shape[1] :], output], dim=1)
 
 
 def mean_over_steps(steps: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,7 @@ from learners.networks import (
 from learners.protocols import Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.replica.pretrained import load_initial_weights
-from learners.runtime.environment import deterministic_torch, torch_threads
+from learners.runtime.environment import deterministic_torch, full_float32, torch_threads
 from learners.state.average import WeightAverage
 from learners.state.buffers import Buffers
 from learners.state.checksum import WeightChecksum
@@ -205,11 +205,16 @@ class ModelReplica:
             copies=copies,
         )
 
-    def _model_kernels(self, *, strict: bool = False) -> AbstractContextManager[None]:
-        """Return the settings under which the model computes."""
+    def _model_kernels(self, *, strict: bool = False) -> AbstractContextManager[object]:
+        """Apply the settings under which the model computes, until the returned context ends."""
+        settings = ExitStack()
         if self._deterministic or strict or self.device.type != "cuda":
-            return deterministic_torch(self._threads, strict=strict)
-        return torch_threads(self._threads)
+            settings.enter_context(deterministic_torch(self._threads, strict=strict))
+        else:
+            settings.enter_context(torch_threads(self._threads))
+        if not ModelAttributes(self._model).tf32:  # the model itself cannot cover its backward pass
+            settings.enter_context(full_float32())
+        return settings
 
     # ------------------------------------------------------------ state
 

@@ -17,6 +17,7 @@ from learners.replica.state_files import SavedState
 from learners.runtime.compiled import plain_names
 from learners.state.snapshots import WEIGHTS, load_weights, weight_tensors
 from learners.supervised import LOSS, NetworkWithLoss
+from learners.supervision.free_rollouts import BUFFER as RANGE
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ def _listed(names: list[str]) -> str:
 def load_state_dict(network: nn.Module, saved: SavedState) -> Leftovers:
     """Load what fits of a state dict that the user's own training wrote."""
     inner = network.network if isinstance(network, NetworkWithLoss) else network
-    added = {name: b for name, b in inner.named_buffers() if name in (BUFFER, CHANNELS)}
+    added = {name: b for name, b in inner.named_buffers() if name in (BUFFER, CHANNELS, RANGE)}
     for name in added:  # Billow's buffers, which that training did not have
         delattr(inner, name)
     own = {name: _shape(value) for name, value in inner.state_dict().items()}
@@ -94,7 +95,7 @@ def load_billow_weights(network: nn.Module, state: Mapping[str, Array]) -> Lefto
     left.missing += [n for n, key in own_keys.items() if n not in names and key not in constants]
     left.unused += [source for name, source in names.items() if source and name not in own]
     for listed in (left.missing, left.unused):
-        listed[:] = [name for name in listed if not name.startswith(f"{LOSS}.")]
+        listed[:] = [name for name in listed if not (name.startswith(f"{LOSS}.") or name == RANGE)]
     return left
 
 

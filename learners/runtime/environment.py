@@ -96,6 +96,21 @@ def gpu_products(*, tf32: bool) -> Iterator[None]:
             settings.fp32_precision = before
 
 
+@contextmanager
+def full_float32() -> Iterator[None]:
+    """Temporarily keep a GPU from rounding the factors of convolutions and products to TF32."""
+    cudnn: Any = torch.backends.cudnn
+    before = cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision
+    cudnn.allow_tf32 = False  # PyTorch refuses to read this switch unless the newer ones agree
+    cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
+    try:
+        with gpu_products(tf32=False):
+            yield
+    finally:
+        cudnn.allow_tf32 = "tf32" in before
+        cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision = before
+
+
 def _processor() -> str:
     """Return the CPU feature flags, or "" if the system does not report them."""
     try:

@@ -165,6 +165,11 @@ class ModelAttributes:
         return bool(getattr(self._model, "init_strict", True))
 
     @property
+    def tf32(self) -> bool:
+        """Whether a GPU may round its float32 factors, as far as PyTorch's settings allow that."""
+        return getattr(self._model, "tf32", True) is not False
+
+    @property
     def gradients_only(self) -> bool:
         """Whether it promises constant buffers and uses all its parameters."""
         return bool(getattr(self._model, "gradients_only", False))

@@ -8,6 +8,7 @@ MODULES: dict[str, str] = {
     "learners.distances": "learners.components.distances",
     "learners.layout": "learners.state.layout",
     "learners.legendre": "learners.components.legendre",
+    "learners.loss_checks": "learners.supervision.loss_checks",
     "learners.losses": "learners.components.losses",
     "learners.restrictions": "learners.state.restrictions",
     "learners.snapshots": "learners.state.snapshots",

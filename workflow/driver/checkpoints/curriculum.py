@@ -18,7 +18,13 @@ from workflow.state.checkpoint import BEST, REGULAR_BEST
 NEXT_STEP = "transforms.fields:NextStep"
 FREE_FIELDS = {
     NEXT_STEP: ("unroll", "validation_unroll"),
-    "learners.supervised:Supervised": ("noise", "relative_noise", "pushforward", "segment"),
+    "learners.supervised:Supervised": (
+        "noise",
+        "relative_noise",
+        "pink_noise",
+        "pushforward",
+        "segment",
+    ),
 }
 EVERY = "validation.every"
 

@@ -115,6 +115,7 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
     options = (
         "noise",
         "relative_noise",
+        "free_rollout",
         "conserved",
         "predict_change",
         "pushforward",

@@ -1,0 +1,1 @@
+"""The parts of `learners.supervised`: checks of its loss, tiles, and free rollouts."""

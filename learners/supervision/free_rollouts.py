@@ -1,0 +1,125 @@
+"""Teach a next-step model to stay near its data in rollouts that are longer than its samples.
+
+Now and then, one state of a batch is rolled out without gradients. If it leaves the data's range,
+the model is trained to shrink that excess. A model that stays in range is left alone. So is a field
+that has grown all the way, because its simulation may well do the same.
+
+No state is carried between batches but a buffer, so a gradient depends only on weights and batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import UninitializedBuffer, is_lazy
+
+from learners.networks import infer
+
+BUFFER = "billow_range"  # (3, channels): the least and greatest values, and batches since a rollout
+FADING = 1e-3  # of the range per batch, because the normalisation changes
+MARGIN, LOST_MARGIN = 0.15, 0.45  # in widths of the range: allowed, and where a rollout ends
+STEPS_PER_BATCH = 15  # of a free rollout, on average
+TRAINED_STATES, TRAINED_STEPS = 4, 4
+GROWTH_BLOCKS = 8  # of a rollout, whose means must all rise for a field to be growing
+
+Step = Callable[[Tensor], Tensor]  # advances frames (states, history x channels, *grid)
+
+
+def add_range(network: nn.Module) -> None:
+    """Register the buffer. Its size follows from the first batch."""
+    network.register_buffer(BUFFER, UninitializedBuffer())
+
+
+def range_buffer(network: nn.Module, channels: int) -> Tensor:
+    """Return the buffer, which gets its size if it has none."""
+    buffer = network.get_buffer(BUFFER)
+    if is_lazy(buffer):
+        buffer.materialize((3, channels))
+        buffer.zero_()
+    return buffer
+
+
+@torch.no_grad()
+def note_batch(network: nn.Module, frames: Tensor, steps: int) -> bool:
+    """Include true frames (batch, channels, *grid) in the range. Return whether a rollout is due.
+
+    All learners have the same buffer, so they roll out in the same training step.
+    """
+    axes = (0, *range(2, frames.ndim))
+    low, high, batches = range_buffer(network, frames.shape[1])
+    low.copy_(torch.minimum((1 - FADING) * low, frames.amin(axes)))
+    high.copy_(torch.maximum((1 - FADING) * high, frames.amax(axes)))
+    is_due = bool(batches[0] + 1.5 > steps / STEPS_PER_BATCH)
+    batches.copy_(batches * 0 if is_due else batches + 1)
+    return is_due
+
+
+@dataclass(frozen=True)
+class FreeRollout:
+    """One rollout of a model.
+
+    Attributes:
+        step: Advances states.
+        low: The least value of each channel in the data.
+        high: The greatest.
+        scale: The unit of each channel's loss, to broadcast with a state.
+    """
+
+    step: Step
+    low: Tensor
+    high: Tensor
+    scale: Tensor | float
+
+    def loss(self, start: Tensor, steps: int) -> Tensor | None:
+        """Return the mean RMS excess of a rollout from one state, or None if it is sound."""
+        strayed = self._strayed_states(start, steps)
+        if not strayed:
+            return None
+        chosen = torch.linspace(0, len(strayed) - 1, TRAINED_STATES).long().tolist()
+        state, excesses = torch.cat([strayed[i] for i in chosen]), []
+        for _ in range(TRAINED_STEPS):
+            state = self.step(state)
+            excesses.append((self._excess(state, MARGIN) / self.scale).flatten(1))
+        norms: Tensor = torch.linalg.vector_norm(torch.cat(excesses), dim=1)
+        return norms.mean() / math.sqrt(excesses[0].shape[1])
+
+    def _strayed_states(self, state: Tensor, steps: int) -> list[Tensor]:
+        """Return the states that lead to an excess within a few steps, unless the field grows."""
+        recent, strayed, moments = [state], [], []
+        for _ in range(steps):
+            state = infer(partial(self.step, state)).detach()
+            cells = self._newest(state)[0].flatten(1)
+            moments.append(torch.stack([cells.mean(dim=1), cells.var(dim=1, correction=0)]))
+            if self._excess(state, MARGIN).any():
+                strayed.append(recent[0])
+                if self._excess(state, LOST_MARGIN).any():
+                    break
+            recent = [*recent, state][-TRAINED_STEPS:]
+        is_outside = self._excess(state, MARGIN)[0].flatten(1).any(dim=1)
+        return [] if self._grows(torch.stack(moments), is_outside) else strayed
+
+    def _grows(self, moments: Tensor, is_outside: Tensor) -> bool:
+        """Return whether the variance of all channels, or each that is outside, grew steadily."""
+        if len(moments) < 2 * GROWTH_BLOCKS:  # too short to tell
+            return True
+        blocks = torch.stack([block.mean(dim=0) for block in moments.tensor_split(GROWTH_BLOCKS)])
+        mean_gains, variance_gains = blocks.diff(dim=0).unbind(1)
+        drift = mean_gains.sum(dim=0)
+        is_far = drift.abs() > MARGIN * (self.high - self.low)
+        drifts = is_far & (mean_gains * drift > 0).all(dim=0)
+        grows = drifts | (variance_gains > 0).all(dim=0)
+        is_explained = is_outside.any() and grows[is_outside].all()
+        return bool(is_explained or (variance_gains.sum(dim=1) > 0).all())
+
+    def _newest(self, state: Tensor) -> Tensor:
+        return state[:, -len(self.low) :]
+
+    def _excess(self, state: Tensor, margin: float) -> Tensor:
+        low, high = (end.reshape(-1, *[1] * (state.ndim - 2)) for end in (self.low, self.high))
+        frame, room = self._newest(state), margin * (high - low)
+        return frame - frame.clamp(low - room, high + room)

@@ -1,0 +1,104 @@
+"""A free rollout opposes a model that runs away, and leaves alone a field that really grows."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+
+from learners.data.inputs import VALID
+from learners.supervised import Supervised
+from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
+
+X = torch.arange(32) * 2 * math.pi / 32
+WAVE, ZIGZAG = torch.sin(X), torch.cos(16 * X)
+
+
+def channels(*fields):
+    return torch.stack([field * torch.ones(32) for field in fields])
+
+
+def standing(t, rate):
+    return math.exp(rate * t) * channels(math.cos(t / 9) * WAVE, math.sin(t / 9) * WAVE)
+
+
+# The state after t steps, for data between -1 and 1.
+LEFT_ALONE = {
+    "stationary": lambda t: channels(torch.sin(X - t), 0.5),
+    "a small excursion": lambda t: channels((1 + 0.2 * math.sin(t / 20)) * WAVE, 0),
+    "decay": lambda t: channels(0.97**t * WAVE, 0),
+    "fast growth": lambda t: channels(1.3**t * WAVE, 0),
+    "slow growth": lambda t: channels(1.004**t * torch.sin(X - t), 0),
+    "growth from a faint seed": lambda t: channels(1e-3 * 1.05**t * WAVE, 0),
+    "linear growth": lambda t: channels((1 + t / 100) * WAVE, 0),
+    "a growing standing wave": lambda t: standing(t, 0.004),
+    "heating from below the mean": lambda t: channels(t / 50 - 0.8 + 0.1 * 0.9**t * WAVE, 0),
+    "cooling": lambda t: channels(-t / 100, math.cos(t / 30) * WAVE),
+    "beside a fluctuating field": lambda t: channels(1.01**t * WAVE / 2, math.cos(t / 20) * WAVE),
+}
+OPPOSED = {
+    "a zigzag on a decaying wave": lambda t: channels(0.99**t * WAVE + 1e-4 * 1.06**t * ZIGZAG, 0),
+    "a late blow-up": lambda t: channels(
+        (0.8 + 0.1 * math.cos(t / 15) + 1.1 ** (t - 200)) * WAVE, 0
+    ),
+    "a wide excursion": lambda t: channels((1 + 0.6 * math.sin(t / 30)) * WAVE, 0),
+    "beside a slight drift": lambda t: channels((0.99**t + 1.1 ** (t - 150)) * WAVE, t / 1e4),
+}
+
+
+def loss_of(history):
+    """The state has two frames, of which the older one only counts the steps."""
+
+    def step(states):
+        times = [float(state[0, 0]) + 1 for state in states]
+        return torch.stack([torch.cat([channels(t, t), history(t)]) for t in times])
+
+    start = torch.cat([channels(0, 0), history(0)])[None]
+    return FreeRollout(step, -torch.ones(2), torch.ones(2), 1.0).loss(start, 300)
+
+
+@pytest.mark.parametrize("name", LEFT_ALONE)
+def test_it_is_left_alone(name):
+    assert loss_of(LEFT_ALONE[name]) is None
+
+
+@pytest.mark.parametrize("name", OPPOSED)
+def test_it_is_opposed(name):
+    assert loss_of(OPPOSED[name]) > 0
+
+
+def test_the_range_outlasts_a_batch_and_rollouts_come_at_a_fixed_cost():
+    network = nn.Identity()
+    add_range(network)
+    due = [note_batch(network, (3 if i == 0 else 1) * WAVE[None, None], 60) for i in range(9)]
+    assert [i for i, flag in enumerate(due) if flag] == [3, 7]
+    assert range_buffer(network, 1)[:2, 0].tolist() == pytest.approx([-3, 3], rel=0.01)
+
+
+class Unstable(nn.Module):
+    """Damps the first channel, and amplifies the second. The third is given."""
+
+    def __init__(self):
+        super().__init__()
+        self.gain = nn.Parameter(torch.tensor(1.0))
+
+    def forward(self, fields):
+        wave, seed = fields[:, 0], fields[:, 1]
+        return torch.stack([0.95 * wave + 0.1 * self.gain * seed * fields[:, 2], 1.1 * seed], 1)
+
+
+@pytest.mark.parametrize("masked", [False, True])
+def test_only_the_gradient_of_a_batch_changes(masked):
+    inputs = channels(WAVE, 1e-3 * ZIGZAG, 1)[None].repeat(2, 1, 1)
+    arrays = {"input": inputs, "target": channels(WAVE, 30 * WAVE)[None].repeat(2, 1, 1)}
+    if masked:
+        arrays["input" + VALID] = (X > 1).expand(2, 3, 32)
+    found = []
+    for steps in (None, 300):
+        model = Supervised(network=Unstable(), input_frames=1, free_rollout=steps)
+        network = model.build()
+        for _ in range(20):
+            total = model.losses(network, arrays, torch.Generator())["total"]
+        found.append((float(total.detach()), float(torch.autograd.grad(total, network.gain)[0])))
+    assert found[1][0] == found[0][0]
+    assert found[1][1] > found[0][1] + 0.01
