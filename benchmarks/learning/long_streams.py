@@ -31,7 +31,7 @@ UNIFORM = ("replay.keep=Uniform", "replay.evict=Uniform")
 
 
 class Case(NamedTuple):
-    """A stream. Unless it is `full`, the U-Net has two layers and is trained on single steps."""
+    """A stream. Unless it is `full`, a network of one gated layer is trained on single steps."""
 
     task: str
     seeds: tuple[int, ...] = SEEDS

@@ -32,7 +32,7 @@ from workflow.state.checkpoint import list_checkpoints
 from workflow.utils.processes import PYTHON
 
 SEEDS = (11, 12, 13)
-SMALL = {"width": 32, "levels": 0}  # a U-Net of two layers, which is trained on single steps
+SMALL_REACH = 3  # a network with one gated layer, which is trained on single steps
 FULL_TASKS = ("growth", "decay", "ensemble", "shear")  # also with all that `init` writes
 RATES, SMALL_RATES = (0.003, 0.01, 0.03), (0.01, 0.03, 0.1)  # that the script tries with AdamW
 SOAP_FACTOR = 3  # on those, as Soap lowers the rate of wide layers
@@ -60,11 +60,12 @@ class Streamed:
         self.data = data or simulate(task, seed)
         self._folder = folder
         self._task = task
-        self._size = {} if full or self.data.is_steady else SMALL
         text = call([*PYTHON, "-m", "billow", "init", "--from", *self.data.write(folder)])
         self.config = yaml.safe_load(text) | {"seed": seed}
         self.config["learners"]["keep_checkpoints"] = 99
-        self.config["learners"]["model"]["network"] |= self._size
+        self.config["learners"]["threads"] = 1  # as the script has
+        if not (full or self.data.is_steady):
+            self.config["learners"]["model"]["network"]["reach"] = SMALL_REACH
         for stage in () if full else self.config["transforms"]["chain"]:
             stage.pop("unroll", None)
 
@@ -83,7 +84,7 @@ class Streamed:
             steps=run.summary["training_steps"],
             batch_size=config["replay"]["batch_size"] * config["learners"]["count"],
             unroll=max(stage.get("unroll", 1) for stage in config["transforms"]["chain"]),
-            size=self._size,
+            reach=config["learners"]["model"]["network"].get("reach", 0),
             periodic=config["learners"]["model"]["network"].get("periodic", False),
         )
 
@@ -180,7 +181,7 @@ def _error(data: Data, phases: int, model: Model) -> float:
 
 
 def _trained(script: Script) -> dict[float, Model]:
-    rates: Sequence[float] = SMALL_RATES if script.size else RATES
+    rates: Sequence[float] = SMALL_RATES if script.reach == SMALL_REACH else RATES
     if script.like_billow:
         rates = [round(SOAP_FACTOR * lr, 3) for lr in rates]
     return {lr: replace(script, lr=lr).train() for lr in rates}

@@ -10,7 +10,7 @@ import json
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from benchmarks.learning.untuned_tasks import EDGES, Data, Model, simulate
 from learners.components.losses import RootMeanSquareError
 from learners.components.soap import Soap
+from learners.gated_net import GatedNet
 from learners.graph_network import GraphNetwork
-from learners.unet import UNet
 
 HELD_OUT_EVERY = 6  # as in Billow
 WARM_UP = 0.05  # of the steps
@@ -38,7 +38,7 @@ class Script:
         steps: Of the optimizer.
         batch_size: Samples per step.
         unroll: Model steps per sample.
-        size: Arguments of the U-Net.
+        reach: That of the network for fields.
         periodic: Its setting for the edges.
         share: Of the samples, from the first on.
         lr: The peak learning rate.
@@ -50,7 +50,7 @@ class Script:
     steps: int
     batch_size: int
     unroll: int
-    size: dict[str, int] = field(default_factory=dict)
+    reach: int = 10
     periodic: bool | list[bool] = False
     share: float = 1.0
     lr: float = 0.0
@@ -72,7 +72,7 @@ class Script:
         """Return the model that is trained on samples, by default in shuffled epochs."""
         torch.manual_seed(self.seed)
         loss: Loss = RootMeanSquareError() if self.like_billow else nn.functional.mse_loss
-        network = {**self.size, "periodic": self.periodic}
+        network = {"reach": self.reach, "periodic": self.periodic}
         model = _Steady(samples, loss) if is_steady else _NextStep(samples, loss, network)
         optimizer: torch.optim.Optimizer
         if self.like_billow:
@@ -111,9 +111,9 @@ def shuffled_epochs(samples: int, draws: int) -> Tensor:
 
 
 class _NextStep(nn.Module):
-    """A U-Net that predicts the change, for samples (samples, frames, channels, *grid)."""
+    """A network that predicts the change, for samples (samples, frames, channels, *grid)."""
 
-    def __init__(self, samples: Tensor, loss: Loss, size: dict[str, Any]) -> None:
+    def __init__(self, samples: Tensor, loss: Loss, settings: dict[str, Any]) -> None:
         super().__init__()
         frames = samples.flatten(0, 1)
         axes = (0, *range(2, frames.ndim))
@@ -121,7 +121,7 @@ class _NextStep(nn.Module):
         self._std = frames.std(axes, keepdim=True)
         self._change = (samples[:, 1] - samples[:, 0]).square().mean(axes, keepdim=True).sqrt()
         self._loss = loss
-        self.network = UNet(frames.shape[1], dimensions=frames.ndim - 2, **size)  # type: ignore[arg-type]
+        self.network = GatedNet(frames.shape[1], dimensions=frames.ndim - 2, **settings)
         self.network.adds_input = False
 
     def forward(self, frames: Tensor) -> Tensor:

@@ -9,6 +9,10 @@ To use Billow's own environment, run `pip install mpich`, then `pip install '.[b
 environment's bin on PATH. Debian's mpich can build lambdapic, but lacks the libmpi.so.12 that
 mpi4py's wheel loads. Both codes are GPL-3; they are only called, and no code is copied.
 
+The simulations of `billow bench apebench`:
+
+    P/bin/pip install apebench==0.1.1
+
 Robust rules, for `billow bench reduce`:
 
     P/bin/pip install torch --index-url https://download.pytorch.org/whl/cpu

@@ -31,7 +31,8 @@ from benchmarks.common.rows import row, show
 from workflow.driver.planning.recipe import UNROLL
 from workflow.state.journal import read_journal
 from workflow.streams.adios.engine import adios2
-from workflow.suggestion.suggest_fields import ASSEMBLE, patch_size, storage_settings
+from workflow.suggestion.reach import Travel
+from workflow.suggestion.suggest_fields import ASSEMBLE, storage_settings
 from workflow.utils.processes import python_environment
 
 HERE = "benchmarks.streaming.large_fields"
@@ -115,7 +116,7 @@ def config_of_init(planes: int = SMALL) -> dict[str, Any]:
     """Return the same with the chain, the patches and the replay buffer of `billow init`."""
     grid = (planes, *PLANE)
     window = {"use": "transforms.fields:NextStep", "records": ["u"], "unroll": UNROLL}
-    patch = {"use": "transforms.fields:Patch", "size": patch_size(grid, ())}
+    patch = {"use": "transforms.fields:Patch", "size": Travel(grid).patch_size()}
     storage = storage_settings(math.prod(grid), window, in_patches=True)["reservoir"]
     training = {"batch_size": 2, "batches_per_sample": 0.16, "augment": [patch]}
     return config() | {

@@ -10,6 +10,7 @@ from workflow.cli.app import _benchmarks
 pytestmark = [pytest.mark.release, pytest.mark.no_forks]
 
 NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or a solver
+    "apebench",
     "collective",
     "diagnosis_live",
     "large_fields",

@@ -34,10 +34,11 @@ WIDTH = 98  # of a comment, unless one name is longer
 
 @dataclass(frozen=True)
 class Proposal:
-    """The text of a config, and why it leaves out records, species or parameters."""
+    """The text of a config, why it leaves out records, species or parameters, and its limits."""
 
     text: str
     reasons: Mapping[str, str] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
 
 
 class Entry(NamedTuple):

@@ -88,6 +88,17 @@ def takes_interval(settings: dict[str, Any]) -> bool:
     return settings.get("tolerance") == ANY_INTERVAL
 
 
+def usual_interval(source: Inventory, records: Sequence[str]) -> tuple[float | None, str]:
+    """Return the median interval between outputs and its unit, by preference in solver steps."""
+    intervals = _intervals(source.stamps_with(records))
+    if not intervals:
+        return None, ""
+    steps, time_s = np.median(intervals, axis=0)
+    if steps > 1:
+        return float(steps), "solver steps"
+    return (float(time_s), "s") if time_s != steps else (None, "")
+
+
 def _step_settings(source: Inventory, stamps: Sequence[Stamp]) -> dict[str, Any]:
     intervals = _intervals(stamps)
     times_s = np.array([interval.time_s for interval in intervals if interval.time_s > 0])

@@ -80,7 +80,7 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
         ConfigError: The source has no such particles, or would give no training sample.
     """
     proposal = _propose(source, species)
-    outcome = try_config(source, proposal.text)
+    outcome = [*try_config(source, proposal.text), *proposal.warnings]
     entries = account(source, proposal)
     if unused := sum(entry.role == LEFT_OUT for entry in entries.values()):
         outcome.append(f"The config leaves out {unused} of {len(entries)} arrays and numbers.")

@@ -13,14 +13,16 @@ from workflow.suggestion.domain_settings import DomainSettings, domain_settings
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.suggestion.reach import Travel, is_large
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     ASSEMBLE,
     BEFORE_MODEL,
+    GRID_NOISE,
+    NOISE,
     NOISY_STEPS,
     PATCH_STEPS,
     STEPS,
-    is_large,
     replay_settings,
     storage_settings,
     with_rollouts,
@@ -57,7 +59,7 @@ Stage = dict[str, Any]
 
 
 def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
-    """Return YAML that trains a U-Net on the fields, or a graph network on the nodes of a `mesh`.
+    """Return YAML that trains a network on the fields, or on the nodes of a `mesh`.
 
     Args:
         section: The text of the config's `source` section.
@@ -111,10 +113,9 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain.append(
             {"use": "transforms.fields:Parameters", "names": varying, "append_to": "input"}
         )
-    network: Stage = {"use": "", "channels": seen.channels(predicted)}
-    network |= {"history": 0} if steady else {}
+    sizes = {"channels": seen.channels(predicted)} | ({"history": 0} if steady else {})
     if extra := seen.channels([*given, *prescribed]) + len(varying):
-        network["extra_channels"] = extra
+        sizes["extra_channels"] = extra
     grid: list[int] = []
     domain = DomainSettings()
     if mesh is None:
@@ -124,15 +125,13 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain = first + chain
         shape = (seen.channels(predicted), *grid)
         domain = domain_settings(source, first, predicted, shape=shape, steady=steady)
-        network |= {"use": "learners.unet:UNet", "dimensions": len(shapes.pop())}
-        network |= domain.of_network()
+        network = domain.network(**sizes)
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
         chain[0] |= {"prescribed": prescribed} if prescribed else {}
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
-        dimensions = seen.channels([f"{mesh}/position"])
-        network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
-    settings = replay_settings(grid, batch_size, domain.periodic) | {"rollouts": ""}
+        network = _graph_network(source, mesh, sizes)
+    settings = replay_settings(domain.travel, batch_size) | {"rollouts": ""}
     changing = predicted + given if steady else predicted
     values = _frame_values(source, changing, varying)
     settings |= storage_settings(
@@ -140,7 +139,8 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     )
     settings |= LARGE if has_seeds else {}
     if not steady:
-        settings = with_rollouts(settings, source, predicted, pairing, obstacle)
+        noise = GRID_NOISE if mesh is None else NOISE
+        settings = with_rollouts(settings, source, predicted, pairing, obstacle, noise)
     steps = STEPS if steady else NOISY_STEPS
     text = TEMPLATE.format(
         source=section,
@@ -153,7 +153,13 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         lr=AUTO,
         after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
     )
-    return Proposal(text)
+    return Proposal(text, warnings=domain.warnings)
+
+
+def _graph_network(source: Inventory, mesh: str, sizes: dict[str, int]) -> Stage:
+    assert source.inferred is not None
+    dimensions = source.inferred.changes.channels([f"{mesh}/position"])
+    return {"use": "learners.graph_network:GraphNetwork", **sizes, "dimensions": dimensions}
 
 
 def _frame_values(source: Inventory, records: list[str], parameters: list[str]) -> int:
@@ -181,29 +187,28 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     chain: list[Stage] = [{"use": "transforms.fields:Channels", "records": inputs, "name": "input"}]
     if names:
         chain.append({"use": "transforms.fields:Parameters", "names": names, "append_to": "input"})
-    network: Stage = {"use": "", "channels": seen.channels(fields) or len(results), "history": 0}
-    network["extra_channels"] = seen.channels(inputs) + len(names)
+    sizes = {"channels": seen.channels(fields) or len(results), "history": 0}
+    sizes["extra_channels"] = seen.channels(inputs) + len(names)
     if fields:
         chain.append({"use": "transforms.fields:Channels", "records": fields})
     else:
         chain.append({"use": "transforms.fields:Parameters", "names": results, "name": "target"})
-        network["pooled"] = True
+        sizes["pooled"] = True
     has_seeds = fields and 2 * _count_edges(source, mesh) > MAX_EDGES
     domain = DomainSettings()
     if mesh is None:
         grid = seen.shapes[fields[0]][0]
         shape = (seen.channels(fields), *grid)
         domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, steady=True)
-        network |= {"use": "learners.unet:UNet", "dimensions": len(grid), **domain.of_network()}
+        network = domain.network(**sizes)
     else:
         graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
         chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
-        dimensions = seen.channels([f"{mesh}/position"])
-        network |= {"use": "learners.graph_network:GraphNetwork", "dimensions": dimensions}
+        network = _graph_network(source, mesh, sizes)
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
-        **replay_settings([], 2) | (LARGE if has_seeds else {}),
+        **replay_settings(Travel(), 2) | (LARGE if has_seeds else {}),
         **storage_settings(
             _frame_values(source, inputs + fields, names),
             {"history": 0},

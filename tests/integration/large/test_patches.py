@@ -110,7 +110,7 @@ def test_init_finds_the_domain_at_any_size(grid, budget):
     config = initial_config(grid)
     model, replay = config["learners"]["model"], config["replay"]
     assert (model["network"]["periodic"], model["conserved"]) == ([False, True], [0])
-    assert [side % 4 for side in replay["augment"][0]["size"]] == [grid[0] % 4, 0]
+    assert replay["augment"][0]["size"] == [40, 40]
     assert replay.get("checkpoint_budget") == budget
 
 
