@@ -21,7 +21,7 @@ from learners.components.field_memory import (
     set_channel_count,
     with_memory,
 )
-from learners.components.input_noise import pink, relative_amplitude
+from learners.components.input_noise import noisy_samples, pink, relative_amplitude
 from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.segments import SegmentGradients
@@ -34,6 +34,7 @@ from learners.networks import build_network, checked_terms, infer, on_cpu, seede
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.environment import full_float32
 from learners.score_units import can_convert, convert, in_score_units
+from learners.supervision.damping import NOISE_LEVEL, surviving_noise
 from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
 from learners.supervision.loss_checks import (
     COUNTS_INVALID,
@@ -100,6 +101,8 @@ class Supervised:
             learns to damp errors of all sizes.
         free_rollout: Now and then, roll one sample out for this many steps, and train the model to
             keep it near the data's range. A field that grows steadily is left alone.
+        damping: The weight of a loss for patches, which cannot roll out freely. One state of each
+            batch is amplified up to 2.5 times, and the model learns to damp noise on it.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
             prediction keeps. That is the sum over the whole grid, and not over a training patch.
         predict_change: The network's output is the change since the latest input frame, in units
@@ -146,13 +149,15 @@ class Supervised:
     tf32: bool = True
     pink_noise: bool = False
     free_rollout: int | None = None
+    damping: float = 0.0
 
     def __post_init__(self) -> None:
-        for name, level in (("noise", self.noise), ("relative_noise", self.relative_noise)):
+        for name in ("noise", "relative_noise", "damping"):
+            level = getattr(self, name)
             if not 0 <= level < float("inf"):
                 raise ConfigError(f"{name} must be 0 or more, got {level}.")
-        if self.pink_noise and EDGES in self.inputs:
-            raise ConfigError("pink_noise needs a grid, but the inputs are those of a mesh.")
+        if (self.pink_noise or self.damping) and EDGES in self.inputs:
+            raise ConfigError("pink_noise and damping need a grid, but the inputs are a mesh's.")
         if min(self.conserved, default=0) < 0:
             raise ConfigError(f"conserved counts channels from 0, got {[*self.conserved]}.")
         for name in ("segment", "memory", "free_rollout"):
@@ -336,9 +341,7 @@ class Supervised:
         if self.input_frames:
             terms = self._rollout_losses(network, arrays, generator)
             excess = self._free_loss(network, arrays, training=generator is not None)
-            if excess is not None:  # only its gradient, so that the curve of the loss has no spikes
-                terms["total"] = terms["total"] + FREE_WEIGHT * (excess - excess.detach())
-            return terms
+            return _with_gradient_of(terms, FREE_WEIGHT, excess)
         # The result of `collate` need not be a mapping, and has no masks.
         keywords = self._loss_keywords(arrays, training=generator is not None)
         output, valid = self.predict(network, arrays)[self.target], None
@@ -368,13 +371,25 @@ class Supervised:
         rollout = TrainingRollout(arrays, self.input_frames)
         if self.memory:
             set_channel_count(network, rollout.latest_frame().shape[1])
-        trained = range(rollout.steps)
         if generator is not None and self.noise:
             rollout.add_noise(lambda frames: self.noise * self._noise_like(frames, generator))
         if generator is not None and self.predict_change and not self.keep_statistics:
             update_change_scale(network, *rollout.first_change())
-        if generator is not None and self.relative_noise:
-            self._add_relative_noise(network, rollout, generator)
+        if generator is None or not (self.relative_noise or self.damping):
+            return self._mean_terms(network, rollout, generator)
+        amplitude_at = self._relative_amplitudes(network, rollout)
+        damping = None
+        if self.damping:
+            damping = self._damping_loss(network, rollout, amplitude_at(NOISE_LEVEL), generator)
+        if self.relative_noise:
+            self._add_relative_noise(rollout, amplitude_at(self.relative_noise), generator)
+        terms = self._mean_terms(network, rollout, generator)
+        return _with_gradient_of(terms, self.damping, damping)
+
+    def _mean_terms(
+        self, network: nn.Module, rollout: TrainingRollout, generator: torch.Generator | None
+    ) -> dict[str, Tensor]:
+        trained = range(rollout.steps)
         if generator is not None and self.pushforward:
             only = int(torch.randint(rollout.steps, (), generator=generator))
             trained = range(only, only + 1)
@@ -415,21 +430,49 @@ class Supervised:
         white = _normal_like(frames, generator)
         return pink(white) if self.pink_noise else white
 
-    def _add_relative_noise(
-        self, network: nn.Module, rollout: TrainingRollout, generator: torch.Generator
-    ) -> None:
+    def _relative_amplitudes(
+        self, network: nn.Module, rollout: TrainingRollout
+    ) -> Callable[[float], Tensor]:
+        """Return `relative_amplitude` as a function of its level."""
         first = rollout.arrays(0)
         output = infer(partial(self.predict, network, first))[TARGET].detach()
         self._check_shape(output, first[TARGET])
-        change, valid = rollout.first_change()
         output, scored = self._scored(first, output)
         error = output - first[TARGET]
-        draws = _normal_like(change.flatten(1)[:, 0], generator)
-        amplitude = relative_amplitude(self.relative_noise, error, change, scored, draws)
+        change, _ = rollout.first_change()
+        return partial(relative_amplitude, error=error, change=change, valid=scored)
+
+    def _add_relative_noise(
+        self, rollout: TrainingRollout, amplitude: Tensor, generator: torch.Generator
+    ) -> None:
+        is_noisy = noisy_samples(_normal_like(amplitude.flatten(1)[:, 0], generator), amplitude)
+        noise = self._frame_noise(rollout, amplitude * is_noisy, generator)
+        rollout.add_noise(lambda _: noise)
+
+    def _frame_noise(
+        self, rollout: TrainingRollout, amplitude: Tensor, generator: torch.Generator
+    ) -> Tensor:
+        """Return noise for the input frames of as many samples as have an amplitude."""
+        change, valid = rollout.first_change()
+        change = change[: len(amplitude)]
+        valid = None if valid is None else valid[: len(amplitude)]
         frames = [amplitude * self._noise_like(change, generator) for _ in range(self.input_frames)]
         # The model could not remove noise from an integral that it keeps.
-        frames = [keeping_integrals(noise, self.conserved, valid) for noise in frames]
-        rollout.add_noise(lambda _: torch.cat(frames, dim=1))
+        return torch.cat([keeping_integrals(one, self.conserved, valid) for one in frames], dim=1)
+
+    def _damping_loss(
+        self,
+        network: nn.Module,
+        rollout: TrainingRollout,
+        amplitude: Tensor,
+        generator: torch.Generator,
+    ) -> Tensor:
+        def predict(arrays: Mapping[str, Tensor]) -> Tensor:
+            output, _ = self._scored(arrays, self.predict(network, arrays)[TARGET])
+            return output / change_scale(network, output) if self.predict_change else output
+
+        noise = self._frame_noise(rollout, amplitude[:1], generator)
+        return surviving_noise(predict, rollout.arrays(0), noise, generator)
 
     def _step_terms(
         self, network: nn.Module, rollout: TrainingRollout, trained: range, *, training: bool
@@ -577,6 +620,15 @@ class Supervised:
                 f"learners.model.network: '{self.network.use}' returned shape "
                 f"{tuple(output.shape)}, but '{self.target}' has shape {tuple(target.shape)}."
             )
+
+
+def _with_gradient_of(
+    terms: dict[str, Tensor], weight: float, loss: Tensor | None
+) -> dict[str, Tensor]:
+    """Add a further loss, but not its value, so that training and validation stay comparable."""
+    if loss is None:
+        return terms
+    return terms | {"total": terms["total"] + weight * (loss - loss.detach())}
 
 
 def _stop_adding_input(modules: Sequence[Any]) -> None:

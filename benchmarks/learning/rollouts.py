@@ -33,6 +33,7 @@ FIELDS = ("density", "x-momentum", "y-momentum", "energy")
 SINGLE_STEPS = (
     "transforms.chain.1.unroll=1",
     "learners.model.relative_noise=0",
+    "learners.model.free_rollout=null",
     "learners.model.conserved=[]",
     "learners.model.network.periodic=false",
 )

@@ -21,27 +21,25 @@ def pink(white: Tensor) -> Tensor:
     grid, axes = white.shape[2:], [*range(2, white.ndim)]
     by_axis = [torch.fft.fftfreq(length, device=white.device) for length in grid]
     wavenumbers = torch.stack(torch.meshgrid(*by_axis, indexing="ij")).norm(dim=0)
-    power = 1 / (wavenumbers + 1 / LONGEST_WAVE) ** float(__import__("os").environ.get("COLOR", 1))
+    power = 1 / (wavenumbers + 1 / LONGEST_WAVE)
     gain = (power / power.mean()).sqrt()
     coloured: Tensor = torch.fft.ifftn(torch.fft.fftn(white, dim=axes) * gain, dim=axes).real
     return coloured
 
 
-def relative_amplitude(
-    level: float, error: Tensor, change: Tensor, valid: Tensor | None, draws: Tensor
-) -> Tensor:
-    """Return the standard deviation of the noise for each sample and channel.
-
-    It is min(level x RMS error, RMS change) for a random share of the samples, and otherwise 0.
+def relative_amplitude(level: float, error: Tensor, change: Tensor, valid: Tensor | None) -> Tensor:
+    """Return min(level x RMS error, RMS change) for each sample and channel.
 
     Args:
         level: `Supervised.relative_noise`.
         error: That of the model's prediction from the clean input, (batch, channels, *grid).
         change: The true change in that step.
         valid: The cells that count; None means all.
-        draws: One of N(0, 1) per sample, which choose the noisy ones.
     """
     of_error, of_change = (spatial_mean(x.square(), valid).sqrt() for x in (error, change))
-    amplitude = torch.minimum(level * of_error, of_change)
-    is_noisy = draws.reshape_as(amplitude[:, :1]) > NormalDist().inv_cdf(1 - NOISY_SHARE)
-    return amplitude * is_noisy
+    return torch.minimum(level * of_error, of_change)
+
+
+def noisy_samples(draws: Tensor, amplitude: Tensor) -> Tensor:
+    """Choose the samples that get noise, from one draw of N(0, 1) each, as a mask of amplitudes."""
+    return draws.reshape_as(amplitude[:, :1]) > NormalDist().inv_cdf(1 - NOISY_SHARE)

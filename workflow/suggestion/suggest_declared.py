@@ -18,8 +18,6 @@ from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     ASSEMBLE,
     BEFORE_MODEL,
-    GRID_NOISE,
-    NOISE,
     NOISY_STEPS,
     PATCH_STEPS,
     STEPS,
@@ -139,8 +137,8 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     )
     settings |= LARGE if has_seeds else {}
     if not steady:
-        noise = GRID_NOISE if mesh is None else NOISE
-        settings = with_rollouts(settings, source, predicted, pairing, obstacle, noise)
+        on_grid = mesh is None
+        settings = with_rollouts(settings, source, predicted, pairing, obstacle, on_grid=on_grid)
     steps = STEPS if steady else NOISY_STEPS
     text = TEMPLATE.format(
         source=section,

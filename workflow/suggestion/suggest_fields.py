@@ -50,8 +50,11 @@ NOISE = f"    relative_noise: {RELATIVE_NOISE}       # teaches the model to damp
 GRID_NOISE = f"""\
     relative_noise: {PINK_NOISE}       # teaches the model to damp its own errors
     pink_noise: true        # in waves of all lengths
-    free_rollout: 300       # steps for which it learns to stay near the data's range
 """
+FREE_ROLLOUT = (
+    "    free_rollout: 300       # steps for which it learns to stay near the data's range\n"
+)
+DAMPING = "    damping: 0.25           # also in fields that are stronger than its data\n"
 NO_UNROLLING = "    # Check: NextStep has no unroll, because {}. Rollouts may be less stable.\n"
 RETENTION = """\
   keep: RegimeBalanced      # a long stream's rare regimes stay in the reservoir
@@ -179,14 +182,18 @@ def with_rollouts(
     records: Sequence[str],
     pairing: dict[str, Any],
     obstacle: str = "",
-    noise: str = GRID_NOISE,
+    *,
+    on_grid: bool = True,
 ) -> dict[str, Any]:
     """Fit `replay_settings` to the time windows, and add the model's lines on "rollouts".
 
     Args:
         obstacle: What rules out unrolling, if it is not the length of the source.
-        noise: The lines on it.
+        on_grid: Whether the fields lie on a grid, and not on a mesh.
     """
+    noise = NOISE
+    if on_grid:
+        noise = GRID_NOISE + (DAMPING if replay["patches"] else FREE_ROLLOUT)
     if has_short_members(source, records):
         # Each brings every phase, and balancing gave their rollouts no gain.
         replay = replay | {"retention": ""}

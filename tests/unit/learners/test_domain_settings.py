@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from learners.components.input_noise import relative_amplitude
+from learners.components.input_noise import noisy_samples, pink, relative_amplitude
 from learners.data.inputs import VALID
 from learners.data.unrolling import TrainingRollout
 from learners.supervised import Supervised
@@ -48,5 +48,13 @@ def test_the_mask_of_an_unrolled_input_covers_its_given_fields():
 
 def test_noise_follows_the_error_and_never_exceeds_the_change():
     error, change = torch.tensor([[0.01, 0.01, 0.01], [1, 1e-6, 1]]).reshape(2, 3, 1, 1)
-    amplitude = relative_amplitude(4, error, change, None, draws=torch.tensor([0.7, 0.7, 0.6]))
+    amplitude = relative_amplitude(4, error, change, None)
+    amplitude = amplitude * noisy_samples(torch.tensor([0.7, 0.7, 0.6]), amplitude)
     assert amplitude.flatten().tolist() == pytest.approx([0.04, 1e-6, 0])
+
+
+def test_pink_noise_has_the_variance_of_white_noise_and_more_power_in_long_waves():
+    noise = pink(torch.randn(4000, 1, 64, generator=torch.Generator().manual_seed(0)))
+    power = torch.fft.rfft(noise).abs().square().mean(dim=(0, 1))
+    assert float(noise.square().mean()) == pytest.approx(1, rel=0.02)
+    assert float(power[2] / power[30]) == pytest.approx(8, rel=0.1)  # (30 + 2) / (2 + 2)

@@ -21,6 +21,7 @@ FREE_FIELDS = {
     "learners.supervised:Supervised": (
         "noise",
         "relative_noise",
+        "damping",
         "pink_noise",
         "pushforward",
         "segment",

@@ -116,6 +116,7 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
         "noise",
         "relative_noise",
         "free_rollout",
+        "damping",
         "conserved",
         "predict_change",
         "pushforward",
