@@ -51,9 +51,8 @@ from learners.peers.reduction import Compute, Reduction
 from learners.peers.step_checks import gradient_square
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport, complete
 from learners.reducers.gram_rules import fit_rule
-from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.rules import Mean
-from learners.reducers.tolerance import Tolerating
+from learners.reducers.tolerance import Tolerating, rule_for_remaining
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
@@ -235,7 +234,7 @@ class DirectAllReduce(Reduction):
         self._check(headers, left_out, report)
         if self._momentum is not None:
             derivatives = None if update is None else update[: self._parameters]
-            self._momentum.advance(self._own, derivatives, report.rejected)
+            self._momentum.advance(self._own, derivatives, report.rejected, learners=len(inputs))
         return update
 
     def finish(self, report: StepReport) -> Tensor:
@@ -301,7 +300,8 @@ class DirectAllReduce(Reduction):
 
     def _rule_for(self, used: Sequence[int]) -> Rule:
         """Return the rule for chunks of these gradients. Any error shows when it is called."""
-        rule: Rule = reduce_tolerance(self._rule, len(self._inputs) - len(used))
+        gone = len(self._inputs) - len(used)
+        rule = rule_for_remaining(self._rule, remaining=len(used), gone=gone)
         if not used:
             return rule
         try:

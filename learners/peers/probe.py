@@ -14,7 +14,7 @@ from learners.peers.collective import CollectiveMean
 from learners.peers.direct import DirectAllReduce
 from learners.peers.transport import ExchangeFailed, complete
 from learners.peers.worker import make_transport
-from learners.reducers.rules import Mean
+from learners.reducers.rules import Mean, Median
 from learners.runtime.devices import check_reserved_gpu
 from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import Capabilities, GroupSpec
@@ -38,8 +38,9 @@ class RankProbe:
         """Return the result of a further check that needs this process's GPU."""
         return function()
 
-    def listen(self, group: GroupSpec) -> Any:
-        """Return the endpoint of a new group."""
+    def listen(self, group: GroupSpec, robust: bool = False) -> Any:
+        """Return the endpoint of a new group, whose rule may be a `robust` one."""
+        self._robust = robust
         self._transport = make_transport(group, 4 * self._size + 2**10 * group.size**2)
         return self._transport.endpoint
 
@@ -63,7 +64,8 @@ class RankProbe:
         group = self._transport.group
         if not step:
             self._own = transport.allocate(size).fill_(2.0 * group.rank)
-            self._mean = self._collective() if group.collective else self._direct()
+            is_collective_mean = group.collective and not self._robust
+            self._mean = self._collective() if is_collective_mean else self._direct()
         began = time.perf_counter()
         mean = self._mean(step)
         took_s = time.perf_counter() - began
@@ -80,9 +82,8 @@ class RankProbe:
         group = self._transport.group
         ranks = tuple(range(group.size))
         inputs = [Contribution(str(rank), rank, (rank,)) for rank in ranks]
-        reduction = DirectAllReduce(
-            self._transport, Mean(), size=size, parameters=size, voting=False
-        )
+        rule = Median() if self._robust else Mean()  # the two are equal for these vectors
+        reduction = DirectAllReduce(self._transport, rule, size=size, parameters=size, voting=False)
         reduction.prepare(
             Block(number=0, steps={}, aggregators=ranks, replicas=1, timeout_s=group.timeout_s)
         )

@@ -216,3 +216,18 @@ def exchange_into(transport: Transport, send: Messages, receive: Messages) -> Ex
     for peer, targets in receive.items():
         for target, values in zip(targets, received[peer], strict=True):
             target.copy_(values)
+
+
+def exchange_chunks(transport: Transport, values: Tensor) -> Exchanges[None]:
+    """Send a chunk to all peers with each of the two collectives of a robust rule, as a test."""
+    group = transport.group
+    chunk = values[: max(1, len(values) // group.size)]
+    chunks = transport.allocate(len(chunk) * group.size)
+    receive = {peer: [part] for peer, part in enumerate(chunks.view(group.size, -1))}
+    del receive[group.rank]
+    wait = transport.all_to_all(Routes({peer: [chunk] for peer in receive}, receive, 1))
+    yield
+    wait()
+    gathered = transport.all_gather(chunks, chunk)
+    yield
+    gathered()

@@ -42,6 +42,7 @@ from learners.peers.transport import (
     Result,
     Transport,
     complete,
+    exchange_chunks,
     exchange_into,
     fault_kind,
 )
@@ -652,8 +653,10 @@ class Worker:
         gradient = self._outgoing[0]
         try:
             transport.connect(endpoints)
-            if transport.group.collective:
+            if transport.group.collective and self._aggregation.is_mean:
                 yield from CollectiveMean(transport, self._shape).add(gradient)
+            elif transport.group.collective:
+                yield from exchange_chunks(transport, gradient)
             else:
                 receive = {peer: [torch.empty_like(gradient)]}
                 yield from exchange_into(_checked(transport), {peer: [gradient]}, receive)

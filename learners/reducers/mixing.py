@@ -128,7 +128,7 @@ def euclidean_norm(gradient: Array) -> float:
 
 
 def reduce_tolerance(rule: Any, found: int) -> Any:
-    """Return the rule with its tolerance lowered by `found` already rejected gradients."""
+    """Return the rule with its tolerance lowered by `found`."""
     if not found or not is_dataclass(rule):
         return rule
     assert not isinstance(rule, type)

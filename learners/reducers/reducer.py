@@ -17,10 +17,10 @@ import numpy as np
 from learners.reducers.angles import agreement, cosines, gram_matrix, lengths
 from learners.reducers.bounds import guarantee
 from learners.reducers.means import mean_with_products
-from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import Mean, Median, TrimmedMean, protect_statistics
 from learners.reducers.suspicion import Suspicion, find_suspects
+from learners.reducers.tolerance import rule_for_remaining
 from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Rule
 from workflow.types import Array, Gradient, Update
@@ -62,9 +62,9 @@ class Reducer:
     ) -> tuple[Mapping[str, Any], Update]:
         """Aggregate the gradients of one step, independently of their arrival order.
 
-        Unusable gradients are rejected and their learners listed in `suspects`; the rule's
-        tolerance is lowered accordingly. Learners that persistently oppose the others are also
-        listed, but their gradients are used: excluding them is up to the driver.
+        Unusable gradients are rejected and their learners listed in `suspects`. The rule's
+        tolerance is lowered only if too few remain. Learners that persistently oppose the others
+        are also listed, but their gradients are used: excluding them is up to the driver.
 
         Args:
             step: Training step.
@@ -92,7 +92,7 @@ class Reducer:
                 received, step=step, expected=expected, size=self._size, check_finite=check_finite
             )
             rejected = count_unusable(received, usable, step=step, expected=expected)
-            applied = reduce_tolerance(rule, rejected)
+            applied = rule_for_remaining(rule, remaining=len(usable), gone=rejected)
             values, gram, reason = self._update(applied, usable)
             if np.isfinite(np.diag(gram)).all():
                 break
@@ -137,7 +137,7 @@ class Reducer:
 
         `names` are the gradients that were used, and `rejected` is the number of the others.
         """
-        applied = reduce_tolerance(rule or self._rule, rejected)
+        applied = rule_for_remaining(rule or self._rule, remaining=len(names), gone=rejected)
         measured = gradient_stats(names, gram, applied, has_update=True)
         judged = measured["cosines" if self._suspicion.to_update else "agreement"]
         return {"suspects": self.record_agreement(step, judged), **measured}

@@ -20,7 +20,7 @@ from workflow.types import Array
 Rows = Tensor | Sequence[Tensor]  # a matrix (k, d), or its rows in separate memory
 
 COLUMNS = 2**15  # of a CPU's block
-GPU_VALUES = 2**27  # in a GPU's block, which limits the temporary memory to 1 GiB
+GPU_VALUES = 2**27  # in a GPU's block, each of which takes up to 17 temporary bytes
 FEW_ROWS = 10  # up to which a CPU multiplies row by row
 MANY_ROWS = 128  # above which the multiplications take longer than reading the rows
 PIECES = 64  # of a GPU's product of fewer rows

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass, is_dataclass, replace
 from typing import Any
 
+import numpy as np
+
 from learners import reducers
 from learners.reducers.gram_rules import GramRule, fit_rule
-from learners.reducers.mixing import kappa_of
+from learners.reducers.mixing import kappa_of, reduce_tolerance
 from learners.reducers.rules import check_gradient_count
 from workflow.averaging.traits import RuleTraits, declared_tolerances, tolerated_faults
 from workflow.errors import ConfigError
@@ -62,6 +65,30 @@ def with_tolerance(rule: Rule, max_byzantine: int) -> Rule:
     if tolerated_faults(preset) == max_byzantine:
         return preset
     return Tolerating(rule=preset, max_byzantine=max_byzantine)
+
+
+def rule_for_remaining(rule: Rule, *, remaining: int, gone: int) -> Rule:
+    """Return the rule for the gradients that remain when some are rejected or absent.
+
+    Those may have been honest, so the tolerance is lowered only as far as the rule needs.
+    """
+    if not gone or not is_dataclass(type(rule)):
+        return rule
+    lowered: Rule = rule
+    for fewer in range(gone + 1):
+        lowered = reduce_tolerance(rule, fewer)
+        if accepts_count(copy.deepcopy(lowered), remaining):  # a user's rule may keep state
+            break
+    return lowered
+
+
+def accepts_count(rule: Rule, gradients: int) -> bool:
+    """Return whether the rule produces an update from this many gradients."""
+    try:
+        some = np.arange(1, gradients + 1, dtype=np.float32)[:, None]
+        return bool(np.isfinite(rule(some)).all())
+    except Exception:  # a plug-in may raise anything when it has too few gradients
+        return False
 
 
 def _with_presets_for(rule: Any, max_byzantine: int) -> Any:

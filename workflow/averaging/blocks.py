@@ -106,6 +106,10 @@ class Checks:
     accepted_norm: float = 0.0
     accepts_nan: bool = False
 
+    def expects_nan(self, step: int, part: int) -> bool:
+        """Return whether the data is known to give this micro-batch, or many, such a gradient."""
+        return self.accepts_nan or not math.isfinite(self.cleared.get((step, part), 0.0))
+
 
 class Objection(NamedTuple):
     """Why the ranks ended a block before the update of a step."""

@@ -146,6 +146,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "steps_lost": training.lost if training else 0,
         "steps_redrawn": training.redrawn if training else 0,
         "updates_skipped": training.skipped if training else 0,
+        "steps_unprotected": training.unprotected if training else 0,
         "suspects": dict(training.suspects) if training else {},
         "scheme": None,
         "devices": [],

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
-from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import Reducer
 from learners.reducers.suspicion import Suspicion
+from learners.reducers.tolerance import accepts_count, rule_for_remaining
 from learners.reducers.voted import rule_tolerating
 from workflow.averaging.traits import RuleTraits
 from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import Plan
-from workflow.driver.planning.rules import accepts_count
 from workflow.driver.stages import build_pipeline
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
@@ -23,6 +22,7 @@ from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.data_parallel import DataParallelPlanner
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
+from workflow.training.planners.protection import FEWEST_FOR_MAJORITY, Protection
 from workflow.training.planners.soundness import Soundness
 from workflow.training.planners.trust import Trust
 from workflow.training.planners.votes import VotePlanner
@@ -109,6 +109,7 @@ def build_trainer(
             quorum=plan.configured_quorum,
             needed=plan.learners_per_step,
             rule_for=partial(_rule_for, plan),
+            protection=_protection(plan),
             sharded=rule.is_divisible,
             inline=actors.inline,
         )
@@ -140,11 +141,10 @@ def make_coordinator(
 
 
 def _fewest_learners(plan: Plan) -> int:
-    """Return the number of learners that training needs, if all others are known to be faulty."""
+    """Return the number of learners that training needs, if need be without protection."""
     fewest = plan.learners_per_step
     if plan.config.reducer.votes or plan.config.reducer.use is not None:
         return fewest
-    # A robust rule needs fewer gradients once it no longer has to tolerate those that are gone.
     while fewest > plan.configured_quorum:
         if not accepts_count(_rule_for(plan, fewest - 1), fewest - 1):
             break
@@ -153,9 +153,18 @@ def _fewest_learners(plan: Plan) -> int:
 
 
 def _rule_for(plan: Plan, learners: int) -> Rule:
-    """Return the rule with one tolerated fault less for each learner that is gone."""
-    rule: Rule = reduce_tolerance(plan.rule, plan.config.learners.count - learners)
-    return rule
+    gone = plan.config.learners.count - learners
+    return rule_for_remaining(plan.rule, remaining=learners, gone=gone)
+
+
+def _protection(plan: Plan) -> Protection | None:
+    """Return what a step needs of a robust rule. Votes have their own account of faults."""
+    rule = RuleTraits.of(plan.rule)
+    if plan.config.reducer.votes or not rule.faults_among(plan.gradients):
+        return None
+    counts = range(FEWEST_FOR_MAJORITY, plan.gradients)
+    accepted = (count for count in counts if accepts_count(plan.rule, count))
+    return Protection(needed=next(accepted, plan.gradients))
 
 
 def _carried_state(driver: DriverContext, plan: Plan, learners: LearnerGroup) -> CarriedState:

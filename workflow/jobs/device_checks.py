@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from workflow.averaging.exchange import Aggregation, choose_exchange
 from workflow.averaging.schemes import (
     AUTO,
     GLOO_COLLECTIVE,
@@ -75,7 +76,18 @@ def check_devices(
         wanted = config.cluster.scheme if config else AUTO
         hosts = len({node.id for node in places})
         among = f"{len(ranks)} {'GPUs' if gpu else 'CPU ranks'} on {hosts} node{'s' * (hosts > 1)}"
-        yield from _all_reduces(executor, ranks, [found for _, found in described], wanted, among)
+        offered = [found for _, found in described]
+        yield from _all_reduces(executor, ranks, offered, wanted, among, _aggregation(config))
+
+
+def _aggregation(config: Config | None) -> Aggregation | None:
+    """Return that of a config whose learners each hold the whole model."""
+    if config is None or config.learners.stages:
+        return None
+    try:
+        return plan(config).aggregation
+    except BillowError:  # the check of the config reports it
+        return None
 
 
 def _model_steps(
@@ -105,16 +117,25 @@ def _all_reduces(
     offered: Sequence[Capabilities],
     wanted: str,
     among: str,
+    aggregation: Aggregation | None = None,
 ) -> Iterator[Finding]:
+    """Try the exchange that a run with this aggregation would choose, or else that of the mean."""
+    robust = aggregation is not None and not aggregation.is_mean
     try:
-        scheme, _ = choose(offered, wanted)
+        if aggregation is None:
+            scheme, _ = choose(offered, wanted)
+        else:
+            cells = range(len(ranks))
+            scheme = choose_exchange(aggregation, offered, cells, size=VALUES, wanted=wanted).scheme
     except ConfigError as e:
         yield Finding("cluster", "all-reduce", False, str(e))
         return
 
     def attempt(tested: str, when: str = "") -> Finding:
-        specs = group_specs(offered, tested, timeout_s=CONNECT_S, secret=secrets.token_bytes(32))
-        calls = [executor.call(r, "listen", spec) for r, spec in zip(ranks, specs, strict=True)]
+        shared = {"timeout_s": CONNECT_S, "secret": secrets.token_bytes(32)}
+        specs = group_specs(offered, tested, on_device=tested == NCCL, **shared)
+        places = zip(ranks, specs, strict=True)
+        calls = [executor.call(rank, "listen", spec, robust) for rank, spec in places]
         results = results_of(executor, calls)
         if all(passed for passed, _ in results):
             endpoints = [endpoint for _, endpoint in results]
@@ -122,7 +143,8 @@ def _all_reduces(
             results = results_of(executor, calls)
             done = [rank for rank, (passed, _) in zip(ranks, results, strict=True) if passed]
             results_of(executor, [executor.call(rank, "leave") for rank in done])
-        what = f"{tested} between {among}{when}"
+        purpose = ", for a robust rule" if robust else ""
+        what = f"{tested} between {among}{purpose}{when}"
         if errors := Counter(why for passed, why in results if not passed):
             # The first rank to fail knows the cause, and the others only that it has left.
             rarest = sorted(errors, key=errors.__getitem__)[:SHOWN_ERRORS]

@@ -91,6 +91,7 @@ EVENTS = {
     "[followed from the data](protocols.md#wrong-results).",
     "reduce/rolled_back": "A step has failed, and is attempted again.",
     "reduce/skipped": "A step gave no update.",
+    "reduce/unprotected": "A robust rule could not protect the update of a step.",
     "reduce/update": "A step, with the gradients that were `heard`, `missing` and `used`.",
     "reducer/excluded": "A faulty reducer was removed.",
     "reducer/late": "A reducer did not respond in time.",

@@ -17,6 +17,7 @@ class StepCounters:
         steps: The number of steps taken.
         skipped: Those of them without an update.
         last_skip: Why the latest of those had none.
+        unprotected: Those with an update that a robust rule did not protect.
         lost: Steps that were discarded with the learners' weights, and taken again.
         redrawn: Those of them whose micro-batches had to be drawn anew.
         suspects: Why an actor is distrusted, by name.
@@ -30,6 +31,7 @@ class StepCounters:
         self._no_checkpoint_until = -1  # a step
         self.skipped = 0
         self.last_skip = ""
+        self.unprotected = 0
         self.lost = 0
         self.redrawn = 0
         self.suspects: dict[str, str] = {}
@@ -57,6 +59,7 @@ class StepCounters:
             "steps": self.steps,
             "skipped": self.skipped,
             "skipped_in_row": self._skipped_in_row,
+            "unprotected": self.unprotected,
             "lost": self.lost,
             "redrawn": self.redrawn,
             "suspects": {**self.suspects},
@@ -69,6 +72,7 @@ class StepCounters:
         self.steps = state["steps"]
         self.skipped = state["skipped"]
         self._skipped_in_row = state.get("skipped_in_row", 0)
+        self.unprotected = state.get("unprotected", 0)
         self.lost = state.get("lost", 0)
         self.redrawn = state.get("redrawn", 0)
         self.suspects.update(state.get("suspects", {}))  # in place: shared with the planner

@@ -22,6 +22,7 @@ class Progress(Protocol):
     feed: BatchScheduler
     steps: int
     skipped: int
+    unprotected: int
     last_skip: str
     lost: int
     redrawn: int
@@ -125,6 +126,7 @@ class StepResult:
         losses: Their total losses.
         non_finite: Whether a loss or gradient was NaN or infinite.
         opposing: The suspects whose gradients were usable, but go against the others.
+        unprotected: Why a robust rule gave no protection, if so.
         events: The (name, fields) of the events that precede that one.
     """
 
@@ -133,6 +135,7 @@ class StepResult:
     losses: Mapping[str, float] = field(default_factory=dict)
     non_finite: bool = False
     opposing: tuple[str, ...] = ()
+    unprotected: str = ""
     events: Sequence[tuple[str, Mapping[str, Any]]] = ()
 
 

@@ -19,6 +19,7 @@ class StepRecord:
 
     step: int
     skipped: bool
+    unprotected: bool = False
     use: SampleUse = field(default_factory=SampleUse)
     moments_before: Mapping[str, Array] = field(default_factory=dict)
 
@@ -54,17 +55,17 @@ class StepHistory:
         while self._records and self._records[0].step < before:
             self._batches.pop(self._records.popleft().step, None)
 
-    def undo(self, *, since: int) -> tuple[list[PreparedStep], int]:
-        """Remove steps from the ledger. Return them, and how many of them were skipped."""
+    def undo(self, *, since: int) -> tuple[list[PreparedStep], list[StepRecord]]:
+        """Remove steps from the ledger. Return them, and their records."""
         self.forget(before=since)
         steps = [
             self._batches.get(r.step) or PreparedStep(step=r.step, moments_before=r.moments_before)
             for r in self._records
         ]
-        skipped = sum(record.skipped for record in self._records)
-        for record in self._records:
+        records = [*self._records]
+        for record in records:
             use = record.use
             self._ledger.withdraw(use.first_used, drawn=use.drawn, replayed=use.replayed)
         self._records.clear()
         self._batches.clear()
-        return steps, skipped
+        return steps, records

@@ -39,6 +39,7 @@ class StepRecorder(StepCounters):
         self.before_queued_block: Callable[[int], None] = lambda step: None
         self.on_rate: Callable[[int, float], None] = lambda step, rate: None
         self.opposing: set[str] = set()
+        self._warned: set[str] = set()  # the reasons for unprotected steps
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
@@ -53,8 +54,11 @@ class StepRecorder(StepCounters):
         record = StepRecord(
             step=prepared.step,
             skipped=bool(update["reason"]),
+            unprotected=bool(result.unprotected),
             moments_before=prepared.moments_before,
         )
+        if record.unprotected:
+            self._note_unprotected(prepared.step, result.unprotected)
         if record.skipped:
             self._skip(prepared.step, update["reason"], non_finite=result.non_finite)
         else:
@@ -69,7 +73,7 @@ class StepRecorder(StepCounters):
 
     def repeat_from(self, first: int) -> None:
         """Return the counters, the ledger and the batches to a checkpoint's step."""
-        steps, skipped = self._history.undo(since=first)
+        steps, records = self._history.undo(since=first)
         redrawn = sum(not step.requested for step in steps)
         if steps:
             self._journal.write(REPEAT, step=first, value=len(steps), redrawn=redrawn)
@@ -80,9 +84,17 @@ class StepRecorder(StepCounters):
         self.lost += len(steps)
         self.redrawn += redrawn
         self.steps = first
-        self.skipped -= skipped
+        self.skipped -= sum(record.skipped for record in records)
+        self.unprotected -= sum(record.unprotected for record in records)
         self._skipped_in_row = 0
         self.feed.repeat(steps)
+
+    def _note_unprotected(self, step: int, why: str) -> None:
+        self.unprotected += 1
+        self._journal.write("reduce/unprotected", step=step, why=why)
+        if why not in self._warned:
+            self._warned.add(why)
+            log.warning("Step %d was unprotected by reducer.rule, because %s.", step, why)
 
     def _skip(self, step: int, why: str, *, non_finite: bool) -> None:
         self.skipped += 1

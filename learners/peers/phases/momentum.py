@@ -9,19 +9,25 @@ A rule commutes with a shift and a scaling of all its inputs. So each learner se
     x_i = g_i + β (x_i' - u')
 
 and u = rule(x). Its only state is the *residual* x_i - u. A learner without one starts from R.
+
+A gradient that is not finite, or far larger than the update, counts as g_i = u. Otherwise a learner
+would send an outlier of the data again for many steps, and soon several learners would do so.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 
 import torch
 from torch import Tensor
 
+from learners.peers.step_checks import squared_norm
 from workflow.averaging.blocks import momentum_key
 from workflow.types import Array
 
 RESIDUAL = "residual 1"  # key of the array in a checkpoint, with its version
+OUTLYING = 4.0  # times the norm that the update leads one to expect of a gradient
 
 
 class Momentum:
@@ -43,16 +49,26 @@ class Momentum:
             gradient[: len(residual)][first:last].add_(residual[first:last], alpha=self._decay)
 
     def advance(
-        self, sent: Mapping[str, Tensor], derivatives: Tensor | None, rejected: Collection[str]
+        self,
+        sent: Mapping[str, Tensor],
+        derivatives: Tensor | None,
+        rejected: Collection[str],
+        *,
+        learners: int,
     ) -> None:
-        """Take a confirmed update, or None for a skipped step. A rejection ends a momentum."""
+        """Take a confirmed update of so many learners, or None for a skipped step."""
+        if derivatives is None:
+            return
+        # The mean of k gradients of pure noise has 1 / k of the squared norm of each.
+        limit = OUTLYING * math.sqrt(learners) * _norm(derivatives)
         for name, values in sent.items():
             key = momentum_key(name)
-            if name in rejected:
-                self.residuals.pop(key, None)
-            elif derivatives is not None:
-                before = self.residuals.get(key)
-                self.residuals[key] = torch.sub(values[: len(derivatives)], derivatives, out=before)
+            before = self.residuals.get(key)
+            own = values[: len(derivatives)]
+            if name not in rejected and _norm(own) <= limit:
+                self.residuals[key] = torch.sub(own, derivatives, out=before)
+            elif before is not None:
+                before.mul_(self._decay)
 
     def state(self, key: str) -> dict[str, Array]:
         """Return a copy of one residual, or nothing if there is none."""
@@ -65,3 +81,7 @@ class Momentum:
         for key, state in states.items():
             if key.startswith(momentum_key("")) and state:
                 self.residuals[key] = torch.tensor(state[RESIDUAL])
+
+
+def _norm(values: Tensor) -> float:
+    return math.sqrt(squared_norm(values))

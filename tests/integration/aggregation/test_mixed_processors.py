@@ -1,9 +1,11 @@
 """Learners whose optimizers round differently are refused before they train, and never blamed."""
 
 import os
+import re
 from itertools import count
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -12,6 +14,7 @@ from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.peers import worker
 from learners.torch_optim import InverseSquareRoot, Scheduled
+from tests.support.plugins import bad_samples
 from tests.support.robust import config, events
 from workflow.errors import NodeLost
 from workflow.plugins import Call
@@ -101,3 +104,27 @@ def test_adam_stays_fused_under_a_schedule(fused):
     plugin = Scheduled(optimizer=Adam(lr=0.1, fused=fused), schedule=schedule)
     (group,) = plugin.build({"weight": torch.nn.Parameter(torch.ones(3))}).param_groups
     assert bool(group["fused"]) == fused
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("learners", [2, 3])
+def test_decompositions_that_do_not_repeat_end_the_run_with_a_remedy_that_works(
+    tmp_path, monkeypatch, learners
+):
+    def rounded(matrices):
+        noise = torch.from_numpy(rng.uniform(-1, 1, matrices.shape))
+        return exact(matrices * (1 + 2.2e-16 * noise))
+
+    exact, rng = torch.linalg.eigh, np.random.default_rng(0)
+    monkeypatch.setattr(torch.linalg, "eigh", rounded)
+    settings = bad_samples.config() | {"reducer": {}, "limits": {"max_steps": 10}}
+    settings["learners"]["count"] = learners
+    settings["learners"]["model"]["network"]["width"] = 32  # its covariances have a low rank
+    with pytest.raises(billow.RunFailed, match="Soap gives different results") as failure:
+        billow.run(settings, SOAP, inline=True, out=tmp_path / "refused")
+    refused = billow.load_run(tmp_path / "refused")
+    assert len(events(refused, "learner/diverged")) == 1
+    assert not refused.summary["suspects"]
+    remedy = re.findall(r"learners\.[\w.]+=[\w:.]*\w", str(failure.value))
+    run = billow.run(settings, SOAP, *remedy, inline=True, out=tmp_path / "run")
+    assert run.summary["training_steps"] == 10

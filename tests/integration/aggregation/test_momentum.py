@@ -98,6 +98,8 @@ def test_one_bad_batch_neither_lasts_nor_is_blamed_on_its_learner(tmp_path, monk
     assert [len(event["used"]) for event in events(run, "reduce/update")[4:]] == [5] * 16
     assert not run.summary["restarts"]
     assert run.summary["loss_last"] < run.summary["loss_first"] / 2
+    later = [norm for event in events(run, "reduce/update")[4:] for norm in event["norms"].values()]
+    assert max(later) < 10 * max(events(run, "reduce/update")[0]["norms"].values())
 
 
 @pytest.mark.parametrize("attackers", [[], [2]])

@@ -11,6 +11,7 @@ import pytest
 from tests.support import gpu
 from tests.support.plugins.bad_hardware import waves_config
 from tests.support.runs import SMALL
+from workflow.state.journal import read_journal
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -49,6 +50,23 @@ def test_the_doctor_takes_a_step_of_the_model_on_each_gpu(command, tmp_path):
     said = command("doctor", "waves.yaml", code=3, CUDA_VISIBLE_DEVICES="1,2")
     assert re.search(r"model: GPU 1 .*?: gradient, step and validation with a batch of 2", said)
     assert re.search(r"model: GPU 2 .*?: The dry run failed in the gradient: .*ECC error", said)
+
+
+def test_the_doctor_and_the_link_test_try_the_exchange_of_a_robust_rule(command, tmp_path):
+    config = waves_config(tmp_path) | {"reducer": {"rule": "median", "max_byzantine": 1}}
+    config["learners"]["count"] = 3
+    (tmp_path / "robust.yaml").write_text(json.dumps(config))
+    three = {"CUDA_VISIBLE_DEVICES": "0,1,3"}
+    said = command("doctor", "robust.yaml", **three)
+    assert re.search(r"ok .*nccl between 3 GPUs on 1 node, for a robust rule after an abort", said)
+    said = command("doctor", "robust.yaml", code=3, STAND_IN_NCCL="only sums", **three)
+    assert re.search(r"nccl between 3 GPUs on 1 node, for a robust rule: .*network error", said)
+
+    words = "run", "robust.yaml", "limits.max_steps=3", "--plain", "--out", "run"
+    assert "Using Gloo" in command(*words, STAND_IN_NCCL="only sums", **three)
+    tests = [e for e in read_journal(tmp_path / "run") if e["event"] == "reduce/link_test"]
+    assert tests
+    assert all(test["broken"] for test in tests)
 
 
 def test_a_gpu_that_pytorch_cannot_use_ends_the_run(command):

@@ -236,6 +236,7 @@ def _faults(summary: Summary, lost_processes: list[str]) -> Rows:
     nouns = {
         "restarts": "restart",
         "updates_skipped": "skipped update",
+        "steps_unprotected": "unprotected step",
         "steps_lost": "repeated step",
         "damaged_frames": "damaged frame",
     }

@@ -15,10 +15,10 @@ import numpy as np
 from learners.reducers import median
 from learners.reducers.bounds import guarantee
 from learners.reducers.compression import SparseChunk, add_chunks, split_chunks, to_dense
-from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.reducer import count_unusable, filter_gradients, label_by_sender
 from learners.reducers.rules import protect_statistics, weighted_sum
+from learners.reducers.tolerance import rule_for_remaining
 from learners.reducers.voted import distances, find_forged
 from workflow.averaging.traits import ReducerSettings, RuleTraits
 from workflow.compat.adapters.pairwise import centred_gram, squared_distances
@@ -150,7 +150,7 @@ class Averager:
         made: Array | str
         piece = np.concatenate(offers)
         try:
-            made = reduce_tolerance(self._rule, out)(piece)
+            made = rule_for_remaining(self._rule, remaining=len(piece), gone=out)(piece)
         except ValueError as e:  # too few gradients; plug-ins may raise a plain ValueError
             made = f"rule: {e}"
         apart = squared_distances(piece)
@@ -183,8 +183,9 @@ class Averager:
         begin = time.perf_counter()
         made: Array | str
         try:
-            rule = cast(Weighing, reduce_tolerance(cast(Rule, self._rule), out))
-            weights = rule.weights(np.sum(products, axis=0))
+            gram = np.sum(products, axis=0)
+            rule = rule_for_remaining(cast(Rule, self._rule), remaining=len(gram), gone=out)
+            weights = cast(Weighing, rule).weights(gram)
             made = weighted_sum(piece := np.concatenate(offers), weights)
             protect_statistics(rule, piece, made, buffers=buffers)
         except ValueError as e:
@@ -229,7 +230,7 @@ class Averager:
         norm = 0.0 if reason else float(np.linalg.norm(values.astype(np.float64)))
         receipt = {"norm": norm, "reason": reason, "used": [] if reason else about["used"]}
         if self._rule is not None and not reason:
-            rule = reduce_tolerance(self._rule, about["out"])
+            rule = rule_for_remaining(self._rule, remaining=len(about["used"]), gone=about["out"])
             receipt["guarantee"] = guarantee(rule, np.sum(apart, axis=0))
         return {**receipt, "busy_s": time.perf_counter() - begin}, update
 

@@ -35,9 +35,12 @@ class CatchUp:
         self._feed = feed
         self._step = saved.facts["step"]
         self._rereads = not (resume.is_external_live_stream(plan) or saved.unfit_samples)
-        events = read_journal(journal)
-        skipped = (event["step"] for event in events if event["event"] == "reduce/skipped")
-        self._skipped = {step for step in skipped if self._training.steps <= step < self._step}
+        self._skipped: set[int] = set()
+        self._unprotected: set[int] = set()
+        by_event = {"reduce/skipped": self._skipped, "reduce/unprotected": self._unprotected}
+        for event in read_journal(journal):
+            if event["event"] in by_event and training.steps <= event["step"] < self._step:
+                by_event[event["event"]].add(event["step"])
         log.warning(
             "%s has only weights. The replay buffers continue from %s.",
             *(saved.path, saved.base.name if saved.base else "the start"),
@@ -60,5 +63,9 @@ class CatchUp:
         """Count the steps for which there is no data any more."""
         if self._training.steps < self._step:
             self._feed.skip_to(self._step)
-        counters = {"steps": self._step, "skipped": self._training.skipped + len(self._skipped)}
+        counters = {
+            "steps": self._step,
+            "skipped": self._training.skipped + len(self._skipped),
+            "unprotected": self._training.unprotected + len(self._unprotected),
+        }
         self._training.load_state(self._training.state() | counters)

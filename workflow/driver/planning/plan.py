@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from learners.reducers.tolerance import accepts_count
 from learners.replay_policies import may_use_descriptors
 from workflow import plugins
 from workflow.abilities import ragged
@@ -40,7 +41,7 @@ from workflow.driver.planning.chain_defaults import (
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields
 from workflow.driver.planning.recipe import with_learning_rate, with_threads
-from workflow.driver.planning.rules import RULES, accepts_count, build_rule, check_rule
+from workflow.driver.planning.rules import RULES, build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length, with_step_limit
 from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema

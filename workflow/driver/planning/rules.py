@@ -76,12 +76,3 @@ def check_rule(rule: Rule, gradients: int) -> None:
         raise ConfigError(
             f"reducer.rule cannot produce an update from {gradients} gradients per step: {e}"
         ) from e
-
-
-def accepts_count(rule: Rule, gradients: int) -> bool:
-    """Return whether the rule produces an update from this many gradients."""
-    try:
-        some = np.arange(1, gradients + 1, dtype=np.float32)[:, None]
-        return bool(np.isfinite(rule(some)).all())
-    except Exception:  # a plug-in may raise anything when it has too few gradients
-        return False

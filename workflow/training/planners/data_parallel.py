@@ -36,6 +36,7 @@ from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
 from workflow.training.planners.links import LinkTester
 from workflow.training.planners.pace import PaceWatch, Work
+from workflow.training.planners.protection import Protection
 from workflow.training.planners.reports import Assignment, ReportReader, skipped_step
 from workflow.training.planners.soundness import Soundness, Verdict
 from workflow.training.planners.timeouts import BlockTimeouts
@@ -73,6 +74,7 @@ class DataParallelPlanner:
         quorum: The number of gradients that `reducer.quorum` asks for.
         needed: The number of learners that a step needs, while none is known to be faulty.
         rule_for: Returns the rule for fewer learners than the configured one needs.
+        protection: What a step needs of a robust rule, if there is one.
         sharded: Whether all aggregators have the same work.
         inline: Whether the ranks run in the driver's thread. The length of a block then follows
             from counts alone, so that no result depends on timing.
@@ -94,6 +96,7 @@ class DataParallelPlanner:
         quorum: int,
         needed: int,
         rule_for: Callable[[int], Rule],
+        protection: Protection | None,
         sharded: bool,
         inline: bool,
     ) -> None:
@@ -117,7 +120,7 @@ class DataParallelPlanner:
         self._inline = inline
 
         self._carried = reducers.carried
-        self._reader = ReportReader(driver.journal, self._carried.observer, learners)
+        self._reader = ReportReader(driver.journal, self._carried.observer, learners, protection)
         self._links = LinkTester(driver, connector, learners, reducers, tolerated=trust.tolerated)
         self._pace = PaceWatch()
         self._timeouts = BlockTimeouts(config.reducer.timeout_s)
@@ -157,7 +160,7 @@ class DataParallelPlanner:
         if roles is None:
             return None
         other_schedule = self._connector.follow_tracing(roles.traced)
-        if other_schedule or not self._group.connects(nodes):
+        if other_schedule or self._connector.doubts_optimizer or not self._group.connects(nodes):
             self._connect(nodes, first)
             return None
 
@@ -290,7 +293,7 @@ class DataParallelPlanner:
         )
 
     def _lowered_rule(self) -> Rule | None:
-        """Return a rule that tolerates fewer faults, if too many faulty learners are gone."""
+        """Return a rule that tolerates fewer faults, if too many learners are gone."""
         count = len(self._learners.members)
         each_learner_counts = self._votes is None and not self._dealer.recompute
         if each_learner_counts and count < self._dealer.quorum:
@@ -411,6 +414,7 @@ class DataParallelPlanner:
             review = self._reader.read(assignment, replies, typical, exchange.schedule)
             self._links.note_progress()
         review.agreed = not verdict.checksums
+        self._connector.doubts_optimizer |= bool(verdict.checksums)
         review.finish = partial(self._finish, assignment, replies, sound, review.steps, verdict)
         if replies.failed():
             failed_step = min(assignment.block.steps) + finished

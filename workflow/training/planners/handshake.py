@@ -47,6 +47,7 @@ class Connector:
         exchange: That of the last group.
         on_gpus: Whether all its learners had a GPU.
         nccl_worked: Whether NCCL has connected in this run.
+        doubts_optimizer: Whether the next handshake must try it, because weights have diverged.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class Connector:
         self._wanted: str = IN_PROCESS if inline else config.cluster.scheme
         self._nccl_error = ""  # why it was given up
         self.nccl_worked = False
+        self.doubts_optimizer = False
         self._must_repeat = config.reducer.votes and config.reducer.tolerance is None
         self.on_gpus = False
         self.exchange = Exchange()
@@ -90,8 +92,10 @@ class Connector:
         survey = yield from self.survey(nodes, addresses, interfaces, example)
         if self._must_repeat:
             yield from self._check_repeatability(nodes, example)
-        if not (self._aggregation.sends_weights or self._round_alike(survey.environments)):
+        needs_trial = self.doubts_optimizer or not self._round_alike(survey.environments)
+        if needs_trial and not self._aggregation.sends_weights:
             yield from self._check_rounding(survey)
+        self.doubts_optimizer = False
         places = self.places(survey, range(len(nodes)))
         endpoints = yield Request("listen", [(place, survey.shape) for place in places], alike=True)
         exchange = survey.exchange
@@ -204,12 +208,15 @@ class Connector:
 
     def _check_rounding(self, survey: Survey) -> Generator[Request, list[Any], None]:
         """Refuse learners whose weights would differ after an update, although none is faulty."""
-        digests = yield Request("try_optimizer", [()] * len(survey.nodes), alike=True)
+        trial = Request("try_optimizer", [()] * len(survey.nodes), alike=True)
+        digests = yield trial
         kinds = defaultdict(list)
         for node, offered, digest in zip(survey.nodes, survey.offered, digests, strict=True):
             if digest:
                 kinds[digest].append(f"{node.name} ({offered.device} on {node.host})")
         if len(kinds) > 1:
+            self._require_repeated(digests, (yield trial))
+        if len(kinds) > 1 and not self._round_alike(survey.environments):
             first, second, *_ = (learners[0] for learners in kinds.values())
             raise ConfigError(
                 f"learners.optimizer: {self._optimizer} rounds differently on {first} and "
@@ -217,3 +224,15 @@ class Connector:
                 f"but their weights would diverge. {EQUAL_ROUNDING}"
             )
         self._compatible = survey.environments
+
+    def _require_repeated(self, digests: Sequence[str], again: Sequence[str]) -> None:
+        """Refuse an optimizer with which most learners cannot repeat their own trial."""
+        repeats = [one == other for one, other in zip(digests, again, strict=True) if one and other]
+        if 2 * sum(repeats) < len(repeats):
+            raise ConfigError(
+                f"learners.optimizer: {self._optimizer} gives different results for the same "
+                "gradients on one learner, so the learners' weights diverge. No learner is faulty. "
+                "A decomposition of matrices can cause that, as on ROCm before 7.0. Train with "
+                "one learner, or set learners.optimizer.use=learners.optimizers:Adam and "
+                "learners.optimizer.lr=0.003 in a new run."
+            )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +18,7 @@ from workflow.state.journal import Journal
 from workflow.training.carried import Observer
 from workflow.training.group import Replies
 from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.planners.protection import Protection
 from workflow.training.protocols import Review, StepResult
 from workflow.training.replay.shard_work import PreparedStep
 from workflow.training.voting import VoteResult
@@ -192,10 +193,17 @@ def _loss_events(
 class ReportReader:
     """Reads the reports of data-parallel blocks."""
 
-    def __init__(self, journal: Journal, observer: Observer, learners: LearnerGroup) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        observer: Observer,
+        learners: LearnerGroup,
+        protection: Protection | None,
+    ) -> None:
         self._journal = journal
         self._observer = observer
         self._learners = learners
+        self._protection = protection
         self._warned = False  # about non-finite values
 
     def read(self, assignment: Assignment, replies: Replies, rank: int, plan: str) -> Review:
@@ -278,7 +286,8 @@ class ReportReader:
             makers = {name: name for name in names}
             if not voting:
                 makers = {c.name: assignment.nodes[c.ranks[0]].name for c in inputs}
-            honest = self._honest(number, non_finite, makers, ranks.losses)
+            confirmed = [c.name for c in inputs if block.checks.expects_nan(number, c.part)]
+            honest = self._honest(number, non_finite, makers, ranks.losses, confirmed)
             suspects |= {makers[name]: why for name, why in problems.items() if name not in honest}
             if non_finite:
                 event["non_finite"] = non_finite
@@ -288,6 +297,7 @@ class ReportReader:
             losses=ranks.losses,
             non_finite=bool(non_finite or (vote and vote.spoilt)),
             opposing=opposing,
+            unprotected=self._protection.gap(event) if self._protection else "",
             events=events,
         )
 
@@ -329,14 +339,17 @@ class ReportReader:
         names: Sequence[str],
         makers: Mapping[str, str],
         losses: Mapping[str, float],
+        confirmed: Collection[str],
     ) -> list[str]:
         """Return the non-finite gradients for which the data or the weights are to blame.
 
-        That is so if the loss is not finite, or if most learners are affected.
+        That is so if the loss is not finite, if most learners are affected, or if other learners
+        have `confirmed` it.
         """
         affected = {makers[name] for name in names}
         widespread = 2 * len(affected) > min(len(makers), len(self._learners.members))
-        honest = [name for name in names if widespread or not math.isfinite(losses[name])]
+        explained = {*confirmed, *(name for name in names if not math.isfinite(losses[name]))}
+        honest = [name for name in names if widespread or name in explained]
         if honest and not self._warned:
             self._warned = True
             log.warning(

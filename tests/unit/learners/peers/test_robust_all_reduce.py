@@ -14,9 +14,8 @@ from learners.peers.in_process import InProcessTransport
 from learners.peers.phases.confirmation import LINE, UpdateChecksum
 from learners.peers.phases.momentum import Momentum
 from learners.reducers import NearestNeighbourMixing, TrimmedMean
-from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import precise_gram
-from learners.reducers.tolerance import with_tolerance
+from learners.reducers.tolerance import rule_for_remaining, with_tolerance
 from learners.runtime import devices
 from workflow.averaging.blocks import Block, Contribution, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
@@ -125,7 +124,8 @@ def test_all_ranks_get_the_update_of_the_whole_rule(name, case):
     first, *others = group.step(rows)
     assert all(np.array_equal(first, other) for other in others)
     usable = rows[np.isfinite(rows).all(axis=1)]
-    assert_close(first, reduce_tolerance(RULES[name], RANKS - len(usable))(usable))
+    rule = rule_for_remaining(RULES[name], remaining=len(usable), gone=RANKS - len(usable))
+    assert_close(first, rule(usable))
     stacked = np.vstack([usable, first]).astype(float)
     norms = np.linalg.norm(stacked, axis=1)
     reported = sum(report.gram for report in group.reports if report.gram is not None)
