@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from learners.data.regimes import RegimeIndex
 from workflow.types import Array
 
 if TYPE_CHECKING:  # replay processes do not import torch
@@ -171,6 +172,7 @@ class ReservoirView:
 
     def __init__(self, table: Array, slots: Array) -> None:
         self._table, self._slots = table, slots
+        self._regimes: RegimeIndex | None = None
 
     def __len__(self) -> int:
         return len(self._slots)
@@ -178,6 +180,20 @@ class ReservoirView:
     def __getitem__(self, column: str) -> Array:
         found: Array = self._table[column][self._slots]
         return found
+
+    def regimes(self) -> RegimeIndex:
+        """Return the index of `RegimeBalanced`, which lasts as long as this view."""
+        if self._regimes is None or self._regimes.is_worn:
+            self._regimes = RegimeIndex(self["number"], self["pace"], self["spread"])
+        return self._regimes
+
+    def replace(self, place: int, slot: int) -> int:
+        """Put a slot into a place of the reservoir, and return the one that was there."""
+        gone = int(self._slots[place])
+        self._slots[place] = slot
+        if self._regimes is not None:
+            self._regimes.replace(place, self._table[slot])
+        return gone
 
 
 class AdmissionPolicy(Protocol):

@@ -144,6 +144,7 @@ class Shard:
         self._recent: deque[int] = deque()  # slots, oldest first
         self._reservoir = np.zeros(0, dtype=np.intp)  # position -> slot
         self._taken = 0  # occupied reservoir positions
+        self._full: ReservoirView | None = None  # see `_held`
         self._free: list[int] = []  # slots that samples have left
         self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
         self._seen = 0  # samples inserted so far
@@ -219,6 +220,7 @@ class Shard:
         if older and not self._recent:  # a batch needs a recent sample
             self._recent.append(older.pop())
         self._taken = len(older)
+        self._full = None
         self._reservoir[: self._taken] = older
         return self._report([], [(key, LOST) for slot in sorted(lost) for key in self._leave(slot)])
 
@@ -302,6 +304,7 @@ class Shard:
         if slot == len(self._about):
             self._about = np.concatenate([self._about, np.zeros(slot + 1, SAMPLE)])
             self._reservoir = np.pad(self._reservoir, (0, slot + 1))
+            self._full = None
         return slot
 
     def _take(self, sample: Sample) -> None:
@@ -347,13 +350,15 @@ class Shard:
         held = self._held()
         if not self._taken or not self._keep.keeps(new, held, lot):
             return slot
-        place = self._evict.evicts(new, held, lot, rng)
-        gone = int(self._reservoir[place])
-        self._reservoir[place] = slot
-        return gone
+        return held.replace(self._evict.evicts(new, held, lot, rng), slot)
 
     def _held(self) -> ReservoirView:
-        return ReservoirView(self._about, self._reservoir[: self._taken])
+        """Return a view of the reservoir. That of a full one is kept, with its index."""
+        if self._taken < self._reservoir_size:
+            return ReservoirView(self._about, self._reservoir[: self._taken])
+        if self._full is None:
+            self._full = ReservoirView(self._about, self._reservoir[: self._taken])
+        return self._full
 
     def _leave(self, slot: int) -> list[Key]:
         """Free a slot and return its key if it was never sampled."""

@@ -23,8 +23,6 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array
 
-GOLDEN = (math.sqrt(5) - 1) / 2
-
 
 @dataclass(frozen=True, kw_only=True)
 class Uniform:
@@ -137,30 +135,13 @@ class RegimeBalanced:
             )
 
     def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
-        return bool(_surplus(new, held).argmax() < len(held))
+        return not held.regimes().most_surplus(new)[1]
 
     def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
-        return int(_surplus(new, held)[:-1].argmax())
+        return held.regimes().most_surplus(new)[0]
 
     def replay_fraction(self, configured: float, kept: float) -> float:
         return min(configured, kept * configured + (1 - kept) * self.long_fraction)
-
-
-def _surplus(new: Any, held: ReservoirView) -> Array:
-    """Rank the held samples and then `new`. The highest one leaves."""
-    numbers, paces, spreads = (np.append(held[c], new[c]) for c in ("number", "pace", "spread"))
-    if np.isnan(paces).all():  # as for particles
-        paces = spreads
-    # With random tags, the few samples of a short phase are often neighbours.
-    tags = (numbers + 1) * GOLDEN % 1
-    return np.asarray(tags * _count_in_octave(paces) * _count_in_octave(spreads))
-
-
-def _count_in_octave(logarithms: Array) -> Array:
-    """Return for each value how many have the same whole part. Unknown ones count together."""
-    whole = np.floor(logarithms)
-    octaves = np.fmax(whole - np.fmin.reduce(whole) + 1, 0).astype(np.intp)
-    return np.asarray(np.bincount(octaves)[octaves])
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -43,6 +43,12 @@ from learners.supervision.loss_checks import (
     unfit_labels,
     unreachable_target,
 )
+from learners.supervision.stored_cells import (
+    cell_weights,
+    repeats_in,
+    with_repeats,
+    without_repeats,
+)
 from learners.supervision.tiles import in_tiles
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.abilities.network_traits import NetworkTraits, declared_by, traits_of
@@ -105,6 +111,12 @@ class Supervised:
             batch is amplified up to 2.5 times, and the model learns to damp noise on it.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
             prediction keeps. That is the sum over the whole grid, and not over a training patch.
+        cell_sizes: For each axis, null or the relative sizes of its distinct cells, which then
+            weight that sum. A list of up to four gives the outermost cells at both ends, and the
+            others count 1: `[0.5]` is the trapezoidal rule, and `[0]` leaves out a ghost cell.
+        repeated: For each axis, how many cells at its end are copies of its first ones. That is 1
+            for a repeated end point, and 2 for a periodic ghost cell on each side. The network gets
+            the other cells, and the prediction has the copies again.
         predict_change: The network's output is the change since the latest input frame, in units
             of each channel's typical change. In training, a loss without a context compares these
             changes. Otherwise the loss compares the frames.
@@ -150,14 +162,22 @@ class Supervised:
     pink_noise: bool = False
     free_rollout: int | None = None
     damping: float = 0.0
+    cell_sizes: tuple[tuple[float, ...] | None, ...] = ()
+    repeated: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("noise", "relative_noise", "damping"):
             level = getattr(self, name)
             if not 0 <= level < float("inf"):
                 raise ConfigError(f"{name} must be 0 or more, got {level}.")
-        if (self.pink_noise or self.damping) and EDGES in self.inputs:
-            raise ConfigError("pink_noise and damping need a grid, but the inputs are a mesh's.")
+        for name in ("pink_noise", "damping", "repeated"):
+            if getattr(self, name) and EDGES in self.inputs:
+                raise ConfigError(f"{name} needs a grid, but the inputs are those of a mesh.")
+        sizes = [size for listed in self.cell_sizes for size in listed or ()]
+        if not all(0 <= value < float("inf") for value in (*sizes, *self.repeated)):
+            raise ConfigError("repeated and cell_sizes take finite numbers of 0 or more.")
+        if sizes and not self.conserved:
+            raise ConfigError("cell_sizes has no effect without conserved. Remove it.")
         if min(self.conserved, default=0) < 0:
             raise ConfigError(f"conserved counts channels from 0, got {[*self.conserved]}.")
         for name in ("segment", "memory", "free_rollout"):
@@ -282,8 +302,20 @@ class Supervised:
         Returns:
             {target: the normalised prediction (samples, ...)}.
         """
+        if not any(self.repeated):
+            return {self.target: self._predict_distinct(network, arrays)}
+        repeated = repeats_in(arrays, self.repeated)
+        axes = max(arrays[name].ndim for name in self.inputs)
+        names = [name for name in (*self.inputs, INPUT + VALID) if name in arrays]
+        distinct = {
+            n: without_repeats(arrays[n], repeated) for n in names if arrays[n].ndim == axes
+        }
+        output = self._predict_distinct(network, {**arrays, **distinct})
+        return {self.target: with_repeats(output, repeated)}
+
+    def _predict_distinct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         if not (self.predict_change or self.conserved):
-            return {self.target: self._forward(network, arrays)}
+            return self._forward(network, arrays)
         inputs = arrays[INPUT]
         output = self._forward(network, arrays)
         latest = latest_frame(inputs, self.input_frames, channels=output.shape[1])
@@ -293,8 +325,10 @@ class Supervised:
         valid = arrays.get(INPUT + VALID)
         if valid is not None:
             valid = latest_frame(valid, self.input_frames, channels=change.shape[1])
-        conserved = () if RIM in arrays else self.conserved  # a patch exchanges with the rest
-        return {self.target: latest + keeping_integrals(change, conserved, valid)}
+        if RIM in arrays:  # a patch exchanges with the rest
+            return latest + change
+        weights = cell_weights(change, self.cell_sizes, valid)
+        return latest + keeping_integrals(change, self.conserved, weights)
 
     def _forward(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         if self.memory:
@@ -458,7 +492,18 @@ class Supervised:
         valid = None if valid is None else valid[: len(amplitude)]
         frames = [amplitude * self._noise_like(change, generator) for _ in range(self.input_frames)]
         # The model could not remove noise from an integral that it keeps.
-        return torch.cat([keeping_integrals(one, self.conserved, valid) for one in frames], dim=1)
+        return torch.cat([self._without_integrals(one, valid, rollout) for one in frames], dim=1)
+
+    def _without_integrals(
+        self, noise: Tensor, valid: Tensor | None, rollout: TrainingRollout
+    ) -> Tensor:
+        if not (self.repeated or self.cell_sizes) or RIM in rollout.arrays(0):
+            return keeping_integrals(noise, self.conserved, valid)
+        repeated = self.repeated or (0,) * (noise.ndim - 2)
+        noise = without_repeats(noise, repeated)
+        valid = None if valid is None else without_repeats(valid, repeated)
+        weights = cell_weights(noise, self.cell_sizes, valid)
+        return with_repeats(keeping_integrals(noise, self.conserved, weights), repeated)
 
     def _damping_loss(
         self,

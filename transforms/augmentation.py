@@ -35,6 +35,7 @@ class Augmenter:
         history: The number of input frames of a time window.
         meshes: Whether the samples lie on meshes of any size.
         traits: Those of the network, if its model skips the rim of a patch.
+        repeated: See `DomainPatch`.
 
     Attributes:
         cuts_domain: Whether the samples are patches for a model of the whole domain.
@@ -48,6 +49,7 @@ class Augmenter:
         history: int,
         meshes: bool = False,
         traits: NetworkTraits | None = None,
+        repeated: Sequence[int] = (),
     ) -> None:
         self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
         patches = [(i, stage) for i, stage in enumerate(stages) if type(stage) is Patch]
@@ -55,7 +57,9 @@ class Augmenter:
         if traits is not None and self.cuts_domain:
             ((i, patch),) = patches
             is_last = i == len(stages) - 1
-            self._stages[i] = DomainPatch(size=patch.size, traits=traits, keeps_sides=is_last)
+            self._stages[i] = DomainPatch(
+                size=patch.size, traits=traits, keeps_sides=is_last, repeated=(*repeated,)
+            )
         self._normaliser = normaliser
         self._history = history
         self._meshes = meshes

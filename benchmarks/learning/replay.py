@@ -9,7 +9,8 @@ times.
 
 `bytes copied` is the peak allocation per batch, as a multiple of the batch size. `ever replayed` is
 the fraction of a run's samples drawn from the reservoir at least once, at the published number of
-batches per new sample.
+batches per new sample. The last rows time a new sample in a full reservoir, whose samples span
+about 20 octaves of pace and of spread.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import random
 import statistics
 import time
 import tracemalloc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -28,8 +29,9 @@ import numpy as np
 from benchmarks.common.rows import show
 from benchmarks.peers.published_replay import PublishedBuffer, stacked
 from learners.replay import Shard
+from learners.replay_policies import RegimeBalanced, Uniform
 from transforms.normalise import RunningNormaliser
-from workflow.types import Array, Box, Sample
+from workflow.types import Array, Box, Descriptor, Sample
 
 SHAPES: dict[str, dict[str, tuple[int, ...]]] = {
     "256 electrons": {"particles": (256, 6)},
@@ -39,6 +41,7 @@ NOW, MEMORY, ROWS = 10, 20, 8  # as published
 SAMPLES = 60
 ROUND_S = 0.1  # about so long is a round of each
 RUN, BATCHES = 400, 48  # samples of a run, batches for each of them
+RESERVOIRS, INSERTED = (200, 2_000, 10_000, 100_000), 3_000
 Ways = dict[str, Callable[[], Any]]
 
 
@@ -58,8 +61,36 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
             _row(f"{size}: bytes copied", "1", "shard", "published", copies, less=True),
         ]
     rows.append(_row(f"of {RUN} samples, ever replayed", "%", "shard", "published", _replayed()))
+    for size in RESERVOIRS[: 1 if quick else None]:
+        costs = _insertion_costs(size)
+        rows.append(_row(f"a new sample beside {size:,}", "µs", *costs, costs, less=True))
     show(f"batches of {ROWS} rows from replay", rows, 1)
     return rows
+
+
+def _insertion_costs(size: int) -> dict[str, float]:
+    """Return the microseconds for a new sample, by policy."""
+    (sample,) = _samples({"u": (4,)}, 1)
+    descriptors = np.random.default_rng(1).normal(0, 3, (size + 3 * INSERTED, 2)).tolist()
+    samples = [
+        replace(sample, iteration=i, descriptor=Descriptor(*numbers))
+        for i, numbers in enumerate(descriptors)
+    ]
+    costs = {}
+    for policy in (RegimeBalanced(), Uniform()):
+        sizes = {"now": NOW, "reservoir": size, "rows": ROWS}
+        shard = Shard(
+            part=0, seed=1, normaliser=None, arrays=("u",), keep=policy, evict=policy, **sizes
+        )
+        shard.insert(samples[:size])
+        later = iter(samples[size:])
+
+        def insert(shard: Shard = shard, later: Iterator[Sample] = later) -> None:
+            shard.insert([next(later)])
+
+        took_s = statistics.median(_took_s(insert, INSERTED) for _ in range(3))
+        costs[type(policy).__name__] = 1e6 * took_s / INSERTED
+    return costs
 
 
 def _samples(shapes: Mapping[str, tuple[int, ...]], many: int = SAMPLES) -> list[Sample]:

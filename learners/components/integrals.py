@@ -21,7 +21,7 @@ def spatial_mean(fields: Tensor, valid: Tensor | None) -> Tensor:
 
 
 def keeping_integrals(change: Tensor, conserved: Sequence[int], valid: Tensor | None) -> Tensor:
-    """Return the nearest change that sums to zero in the `conserved` channels."""
+    """Shift a change so that it sums to zero in the `conserved` channels. `valid` may weight it."""
     if not conserved:
         return change
     channels = int(change.shape[1])

@@ -153,6 +153,16 @@ class ModelAttributes:
         return self.traits.periodic if "periodic" in (parameters_of(maker) or ()) else None
 
     @property
+    def repeated(self) -> tuple[int, ...] | None:
+        """See `Supervised`; None if the model has no such setting."""
+        return getattr(self._model, "repeated", None)
+
+    @property
+    def cell_sizes(self) -> tuple[tuple[float, ...] | None, ...]:
+        """See `Supervised`."""
+        return getattr(self._model, "cell_sizes", ())
+
+    @property
     def conserved(self) -> tuple[int, ...] | None:
         """The channels whose integrals it keeps, or None if it has no such setting."""
         channels = getattr(self._model, "conserved", None)

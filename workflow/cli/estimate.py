@@ -13,7 +13,12 @@ from workflow import streams
 from workflow.config.loader import Config
 from workflow.driver.checks.dry_run import Sizes, dry_run
 from workflow.driver.checks.peak import estimate, estimate_peak, iteration_bytes
-from workflow.driver.checks.study import check_box_sizes, check_study, describe_study
+from workflow.driver.checks.study import (
+    check_box_sizes,
+    check_study,
+    describe_study,
+    require_samples,
+)
 from workflow.driver.checks.traffic import check_traffic, describe_traffic
 from workflow.driver.launch import ConfigLike, load_plan
 from workflow.driver.planning.plan import Plan
@@ -36,6 +41,7 @@ def check_config(config: ConfigLike, *overrides: str) -> RunLength:
     outcome = dry_run(plan, sizes)
     print_estimate(plan.config, plan, sizes)
     length = expected_length(plan)
+    require_samples(length)
     lines = [*describe_traffic(plan, sizes.gradient_bytes), *describe_study(plan, length), outcome]
     print(sanitise_text("\n".join(lines)), flush=True)
     check_traffic(plan)

@@ -173,7 +173,7 @@ def _check(options: argparse.Namespace) -> Plan | None:
         return None
     from workflow.cli.estimate import expected_length
     from workflow.driver.checks.dry_run import dry_run
-    from workflow.driver.checks.study import check_study, describe_study
+    from workflow.driver.checks.study import check_study, describe_study, require_samples
     from workflow.driver.launch import load_plan
 
     with _on_this_host():
@@ -183,6 +183,7 @@ def _check(options: argparse.Namespace) -> Plan | None:
             dry_run(plan)
             length = expected_length(plan)
         check_study(plan, length)
+    require_samples(length)
     _show(describe_study(plan, length), options)
     return plan
 

@@ -29,6 +29,18 @@ OTHERS = {
 UNPREFIXED = frozenset(" ".join([SI_AND_EV, *OTHERS.values()]).split())
 KNOWN = (UNPREFIXED | {p + symbol for p in PREFIXES for symbol in SI_AND_EV.split()}) - AMBIGUOUS
 
+# The prefix m is also the metre, and people leave out the space after it. These readings are usual:
+OF_METRES_PER = {"s", "sec", "K"}  # with a negative power, whatever else the unit has
+WITH_METRES = (  # as the whole unit
+    "Pa s",  # a viscosity, written kg/ms
+    "Pa",  # kg/ms2
+    "W/m/K",  # a thermal conductivity
+    "m K/W",  # its reciprocal
+    "J/m/K",
+    "mol/m/s",
+    "N/m/s",
+)
+
 GAMMA_BETA = re.compile(r"m[ *.·]*c|gamma[ *_]*beta|beta[ *_]*gamma")  # of p / (m c)
 ARBITRARY = re.compile(
     r"a\. ?u\.?|(arb\.?|arbitrary|code|normali[sz]ed|lattice|reduced)([ _]?u(nits?|\.)?)?", re.I
@@ -38,6 +50,11 @@ SCALES = re.compile(
     r"mc2?|([oO]mega|ω|w|k)_?[pc][ei]?|lambda_?De?|d_?[ei]|rho_?[sie]|c_?s|v_?(A|th[ei]?)|"
     r"n_(cr?|e)|[^\W\d_]+_?0"
 )
+
+
+def may_be_metres_times(symbol: str) -> bool:
+    """Return whether a known symbol is also "m" followed by another one."""
+    return symbol in KNOWN and symbol.startswith("m") and symbol[1:] in KNOWN - {"m"}
 
 
 def is_normalised(text: str) -> bool:

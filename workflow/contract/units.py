@@ -21,9 +21,12 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"\bdegC(?=\s*\S)": "K",  # in a product, it is a difference
     r"\bmb\b": "millibar",
     r"^\s*/": "1/",
-    r"(?<=[A-Za-z])(?<!\d[eE])(-?\d)": r"^\1",
+    r"(?<=[A-Za-z])(?<!\d[eE])(?<!\d\.[eE])(-?\d)": r"^\1",
     r"\.(?=[A-Za-z])(?![eE]-?\d)": " ",
 }
+POWER = re.compile(r"\s*(\^|\*\*)\s*\(?[-+]?\d+\)?|⁻?[⁰¹²³⁴-⁹]+")
+POWER_OF_TEN = re.compile(r"(?<![\w.^*])10\s*([-+]\s*\d+)")
+SUM = re.compile(r"(?<![\s^*(])(?<!\d[eE])(?<!\d\.[eE])\s*[-+]")  # which Pint would evaluate
 MAX_LENGTH = 80  # of a text that may be a unit
 # Pint evaluates its input, so a file's "9**9**9" would never end. Units have small, plain powers.
 LARGE_POWER = re.compile(r"(\^|\*\*)(?!\s*\(?[-+]?\d\d?(\.\d+|/\d)?\)?(?!\d|[\s)]*(\^|\*\*)))")
@@ -74,6 +77,8 @@ def parse_unit(text: str) -> Unit | None:
         return None
     if unit_symbols.is_normalised(text):
         return Unit(si=1.0, label=text)
+    if two_readings(text) or SUM.search(_respelled(text)):
+        return None
     if not all(map(_is_known, unit_symbols.SYMBOL.findall(_respelled(text)))):
         return None
     one, two = _in_base_units(text), _in_base_units(text, times=2)
@@ -84,6 +89,40 @@ def parse_unit(text: str) -> Unit | None:
     if is_gaussian or not math.isclose(two.magnitude, 2 * one.magnitude):
         return Unit(si=1.0, label=text)
     return Unit(si=float(f"{one.magnitude:.15g}"), dimension=dimension)
+
+
+def two_readings(text: str) -> tuple[str, str] | None:
+    """Return two plain spellings of a text, if people write it for both."""
+    if len(text) > MAX_LENGTH:
+        return None
+    if found := POWER_OF_TEN.search(text):
+        term = int(found[1].replace(" ", ""))
+        return f"'{text[: found.start()]}1e{term}{text[found.end() :]}'", f"the sum {10 + term}"
+    plain = _respelled(text)
+    for found in unit_symbols.SYMBOL.finditer(plain):
+        symbol, before, after = found[0], plain[: found.start()], plain[found.end() :]
+        if not unit_symbols.may_be_metres_times(symbol):
+            continue
+        power = POWER.match(after)
+        exponent, rest = (power[0], after[power.end() :]) if power else ("", after)
+        product = f"m {symbol[1:]}{exponent}"
+        is_divisor = before.rstrip().endswith("/")
+        product = before + (f"({product})" if is_divisor else product) + rest
+        is_rate = "-" in exponent or "⁻" in exponent
+        if _is_plausible(product, symbol[1:] if is_rate else "", others=before + " " + rest):
+            prefix, name, _ = _registry().parse_unit_name(symbol)[-1]
+            return f"'{product}'", f"'{before}{prefix}{name}{after}'"
+    return None
+
+
+def _is_plausible(product: str, divisor: str, *, others: str) -> bool:
+    """Return whether metres times a unit, or per a `divisor`, is what a writer may have meant."""
+    if divisor in unit_symbols.OF_METRES_PER:
+        return True
+    quantity = _in_base_units(product)
+    if quantity is None or "m" in unit_symbols.SYMBOL.findall(others):  # nobody writes m twice
+        return False
+    return any(quantity.check(_registry()(one).dimensionality) for one in unit_symbols.WITH_METRES)
 
 
 def is_gamma_beta(text: str) -> bool:

@@ -22,6 +22,7 @@ from workflow.ensemble.feeds import SCAN_S, Feed, MakeFeed, OpenFeed, Output
 from workflow.ensemble.joined_feed import JoinedFeed, Secondary, finished_feed
 from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
+from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, NodeLost, sanitise_text
 from workflow.runtime.ray_private import fork_server
 from workflow.streams.files.queue import existing_files
@@ -106,7 +107,13 @@ class ProcessAttempt:
     """Runs a member in an empty folder, and reads its live stream or, afterwards, its files."""
 
     def __init__(
-        self, source: SourceConfig, member: MemberSpec, attempt: int, run: Path, open_feed: OpenFeed
+        self,
+        source: SourceConfig,
+        member: MemberSpec,
+        attempt: int,
+        run: Path,
+        open_feed: OpenFeed,
+        records: UsedRecords | None = None,
     ) -> None:
         assert source.ensemble is not None
         self._ensemble = source.ensemble
@@ -119,6 +126,7 @@ class ProcessAttempt:
         self._secondary = source.secondary_streams
         self._open_s = source.stream.open_timeout_s
         self._layout = source.layout
+        self._records = records
         self._network = {
             k: v for k, v in source.stream.parameters.items() if not k.startswith(NOT_INHERITED)
         }
@@ -263,7 +271,8 @@ class ProcessAttempt:
             "parameters": self._network,
             "deadline_s": self._open_s,
         }
-        main = partial(LiveFeed, path, contact=contact, layout=self._layout, **options)
+        wanted: dict[str, Any] = {"layout": self._layout, "records": self._records}
+        main = partial(LiveFeed, path, contact=contact, **wanted, **options)
         secondaries = [
             Secondary(
                 path=self._folder / other.contact,

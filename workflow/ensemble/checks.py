@@ -8,8 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from workflow.config.ensemble import EnsembleConfig, as_number
 from workflow.config.loader import Config
-from workflow.ensemble.arguments import Arguments
+from workflow.ensemble.arguments import PARAMETERS, Arguments
 from workflow.ensemble.design import Design
 from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
 from workflow.ensemble.steering import build_proposer
@@ -34,6 +35,7 @@ def first_member(config: Config) -> MemberProducer | None:
     if is_foreign and (problem := why_unstartable(command[:1])):
         raise ConfigError(f"source.ensemble: {problem}")
     _check_files(ensemble.files)
+    _check_cells(config, ensemble)
     if template is None:
         return None
     for index in range(0, design.size, 1 + design.size // CHECKED):
@@ -45,6 +47,23 @@ def first_member(config: Config) -> MemberProducer | None:
     first, given = design.member(0), Arguments.of(config)
     producer = MemberProducer.of(template, first)
     return replace(producer, parameters=given.of_member(first), arguments=given)
+
+
+def _check_cells(config: Config, ensemble: EnsembleConfig) -> None:
+    """Refuse a value that is no number, among the numbers of a parameter that a model takes."""
+    stages = [spec for spec in config.transforms.chain if spec.get("use") == PARAMETERS]
+    for name, values in ensemble.axes.items():
+        is_taken = any(name in (spec.get("names") or [name]) for spec in stages)
+        if not (is_taken and isinstance(values, list)):
+            continue
+        bad = [place for place, value in enumerate(values) if as_number(value) is None]
+        is_named = any(name in (spec.get("names") or ()) for spec in stages)
+        if bad and (is_named or 2 * len(bad) < len(values)):
+            owner = "member" if isinstance(ensemble.members, list) else "entry"
+            raise ConfigError(
+                f"source.ensemble: {owner} {bad[0]} has {name}: {values[bad[0]]!r}, which is no "
+                "finite number, but Parameters gives it to the model. Correct that value."
+            )
 
 
 def _check_files(members: Sequence[Sequence[str]]) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from workflow import streams
 from workflow.arrays.digests import digest_of
 from workflow.arrays.stored import LARGE_BYTES
+from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import NodeLost
 from workflow.streams.openpmd.iteration import BASE, Iteration, open_layout
 from workflow.streams.openpmd.labels import LABEL, decode_label
@@ -67,11 +68,14 @@ OpenFeed = Callable[[int, MakeFeed], Feed]  # also receives the member's index
 
 
 class StreamFeed:
-    """Reads a member's stream or files. The arguments are those of `streams.open_reader`."""
+    """Reads a member's stream or files, or its `records`. See `streams.open_reader`."""
 
     pid: int | None = None
 
-    def __init__(self, engine: str, path: Path, **options: Any) -> None:
+    def __init__(
+        self, engine: str, path: Path, *, records: UsedRecords | None = None, **options: Any
+    ) -> None:
+        self._records = records
         self._reader: Any = streams.open_reader(engine, path, **options)
         self.empty_at = 0.0
 
@@ -86,7 +90,7 @@ class StreamFeed:
             raise NodeLost(
                 "its stream skipped outputs; use QueueFullPolicy Block and RendezvousReaderCount 1"
             )
-        layout: Layout = arrival.copy()
+        layout: Layout = self._records.copy(arrival) if self._records else arrival.copy()
         arrival.release()
         return Output.of(layout)
 

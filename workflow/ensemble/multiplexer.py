@@ -34,6 +34,7 @@ from workflow.ensemble.joined_feed import finished_feed
 from workflow.ensemble.live_feed import close_idle_helpers
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.ensemble.steering import SteeredDesign, build_proposer
+from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, DataError, NodeLost
 from workflow.state.journal import Journal
 from workflow.streams.openpmd.iteration import BASE
@@ -80,17 +81,27 @@ class Published:
 class Multiplexer:
     """Merges the members' outputs, continuing from the journal in the run `folder`.
 
-    Without `steer`, as for test data, a steered ensemble keeps to its Sobol points.
+    Without `steer`, as for test data, a steered ensemble keeps to its Sobol points. With
+    `records`, the members' streams transfer only those.
 
     Attributes:
         in_feeds: Whether the feeds compute the members, which then have no process of their own.
     """
 
-    def __init__(self, config: Config, folder: Path, *, inline: bool, steer: bool = True) -> None:
+    def __init__(
+        self,
+        config: Config,
+        folder: Path,
+        *,
+        inline: bool,
+        steer: bool = True,
+        records: UsedRecords | None = None,
+    ) -> None:
         assert config.source.ensemble is not None
         self._source = config.source
         self._ensemble = config.source.ensemble
         self._arguments = Arguments.of(config)
+        self._records = records
         self._folder = folder.absolute()
         self.in_feeds = actors_compute(config.source, inline=inline)
         self._open_feed: OpenFeed = lambda index, make: make()
@@ -217,7 +228,9 @@ class Multiplexer:
             make = partial(finished_feed, files, name=name, layout=self._source.layout)
             attempt = FeedAttempt(self._open(spec.index, make))
         else:
-            attempt = ProcessAttempt(self._source, spec, number, self._folder, self._open)
+            attempt = ProcessAttempt(
+                self._source, spec, number, self._folder, self._open, self._records
+            )
         self._running[spec.index] = _Running(attempt, skip)
         self._report(spec, "running", number, process=attempt.pid)
 

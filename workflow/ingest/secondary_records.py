@@ -13,7 +13,7 @@ from typing import Protocol, runtime_checkable
 from workflow.arrays.ranges import Draw
 from workflow.ingest import chain as chains
 from workflow.protocols import Arrival, Transform
-from workflow.streams.openpmd.iteration import MainOutput, open_layout
+from workflow.streams.openpmd.iteration import MainOutput, open_layout, records_to_copy
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Box, Dropped, Frame
@@ -47,10 +47,7 @@ class SecondaryOutput:
         """Copy what the chain uses, and the positions that assign its particles to boxes."""
         assert isinstance(self.arrival, Joinable)
         used = chains.offered_records(self.chain, self.arrival.offers())
-        records = {*used, *(name.rpartition("/")[0] for name in used if "/" in name)}
-        for owner in {name.partition("/")[0] for name in used}:
-            records |= {f"{owner}/position", f"{owner}/positionOffset"}
-        copied = self.arrival.copy(records.intersection(self.arrival.offers()))
+        copied = self.arrival.copy(records_to_copy(used, self.arrival.offers()))
         return replace(self, arrival=open_layout(copied, stream, warnings))
 
     def read(

@@ -167,15 +167,17 @@ class QueueRow(NamedTuple):
 
 def statuses(jobs: Sequence[SlurmJob]) -> list[JobStatus]:
     """Return the status of jobs of one cluster, with a single query."""
-    rows = _queue(jobs[0].cluster, (job.id for job in jobs))
+    are_own = len(jobs) > 1 and all(job.is_own() for job in jobs)
+    rows = _queue(jobs[0].cluster, (job.id for job in jobs), are_own=are_own)
     return [job.status_from(rows.get(job.id)) for job in jobs]
 
 
-def _queue(cluster: str, ids: Iterable[str]) -> dict[str, QueueRow]:
+def _queue(cluster: str, ids: Iterable[str], *, are_own: bool = False) -> dict[str, QueueRow]:
     """Return the rows, by ID, of those jobs that Slurm still knows."""
+    user = ["--me"] if are_own else []  # for several IDs, squeue otherwise fetches the whole queue
     query = ("--noheader", "--states=all", f"--jobs={','.join(ids)}", f"--format={QUEUE_FORMAT}")
     try:
-        lines = command("squeue", *_on(cluster), *query).splitlines()
+        lines = command("squeue", *_on(cluster), *user, *query).splitlines()
     except ConfigError as e:
         if "Invalid job id specified" not in str(e):  # which it says only of a single job
             raise
@@ -202,6 +204,11 @@ class SlurmJob:
         if manifest.get("scheduler") != "slurm":
             return None
         return cls(manifest["id"], folder.resolve(), cluster=manifest.get("cluster", ""))
+
+    def is_own(self) -> bool:
+        """Return whether this user has submitted the job."""
+        script = self._folder / SCRIPT
+        return script.exists() and script.stat().st_uid == os.getuid()
 
     def status(self) -> JobStatus:
         return statuses([self])[0]

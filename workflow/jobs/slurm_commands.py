@@ -57,12 +57,18 @@ def cpus_per_node() -> int:
     return min((int(count) for count in counts if count), default=1)
 
 
-def cores_per_node() -> int:
-    """Return the number of physical cores that this job has on every node, or 0 if unknown."""
+def cores_per_node(job_threads: int | None) -> int:
+    """Return the number of physical cores that this job has on every node, or 0 if unknown.
+
+    Args:
+        job_threads: Those of a core that count as CPUs of the job, if it has asked for a number.
+    """
     threads = node_field([os.environ["SLURMD_NODENAME"]], "%Z")
     if not threads or not threads[0].isdecimal():
         return 0
-    return min(map(_count_ids, granted("CPU_IDs")), default=0) // int(threads[0])
+    if ids := granted("CPU_IDs"):
+        return min(map(_count_ids, ids)) // int(threads[0])
+    return cpus_per_node() // (job_threads or int(threads[0]))
 
 
 def granted(resource: str) -> list[str]:

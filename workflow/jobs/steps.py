@@ -125,7 +125,8 @@ class Steps:
         """Return the option that divides a node among so many of the simulation's tasks."""
         cpus = cpus_per_node()
         if threads := slurm_options.threads_per_core(self._own):
-            cpus = min(cpus, threads * (cores_per_node() or cpus))
+            cores = cores_per_node(slurm_options.threads_per_core(self._settings.option))
+            cpus = min(cpus, threads * (cores or cpus))
         return f"--cpus-per-task={max(1, cpus // tasks)}"
 
 

@@ -5,11 +5,15 @@ the cell faces beside it. The jump alone does not show that, because two walls c
 the same value. So the slope and the curvature must continue too. A rough field has neither, so
 its two edges must be correlated like neighbours.
 
+The last cells of a periodic axis may repeat its first ones, as an end point or ghost cells do. Such
+an axis is judged without them.
+
 A channel is conserved if its mean changes by a negligible fraction of the change of its cells.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -29,6 +33,11 @@ KEPT, CHANGED = 3e-4, 1e-3  # the change of a mean, over the RMS change of the c
 ROUNDING = 2.0**-23  # of float32, in which many solvers compute whatever they write
 BLOCK = 2**18  # cells that are converted to float64 at once
 
+MOST_REPEATED = 8  # cells of an axis
+COPIED = 1e-3  # of the difference between neighbours, within which one cell is a copy of another
+MOST_END_CELLS = 4  # up to which a list of sizes describes both ends of an axis
+
+CellSizes = Sequence[Sequence[float] | None]  # see `Supervised.cell_sizes`
 Change = tuple[Array, Array]  # an earlier and a later frame of one simulation
 
 
@@ -55,6 +64,33 @@ def find_periodicity(frames: Sequence[Array], axis: int) -> Finding:
     channels = np.stack([lines_along(frame, axis) for frame in frames], axis=1)
     findings = [_judge_seam(lines) for lines in channels]
     return min(findings, key=lambda finding: [False, True, None].index(finding.holds))
+
+
+@np.errstate(all="ignore")
+def find_repeats(frames: Sequence[Array], axis: int) -> int:
+    """Return how many cells at the end of a periodic axis are copies of its first ones, if any."""
+    lines = np.stack([lines_along(frame, axis) for frame in frames], axis=1)
+    cells = lines.shape[-1]
+    others = (1, 2, 3)  # of (channels, frames, lines, cells)
+    allowed = COPIED**2 * _mean(np.square(np.diff(lines)), others)
+    allowed += (2 * ROUNDING) ** 2 * _mean(np.square(lines), others)
+
+    def are_equal(one: Array, other: Array) -> bool:
+        return not (_mean(np.square(one - other), others) > allowed).any()
+
+    if are_equal(lines[..., :2], lines[..., :-3:-1]):  # a symmetry, which walls can have too
+        return 0
+    for count in range(1, min(MOST_REPEATED, cells - MIN_CELLS) + 1):
+        first = lines[..., :count]
+        if are_equal(first, lines[..., -count:]) and not are_equal(first, first[:, :1]):
+            holds = find_periodicity([*lines[..., :-count].swapaxes(0, 1)], axis=1).holds
+            return count if holds or (holds is None and count > 1) else 0
+    return 0
+
+
+def without_repeats(field: Array, repeated: Sequence[int]) -> Array:
+    """Return the distinct cells of an array whose last axes are those of `repeated`."""
+    return field[(..., *(slice(None, -count or None) for count in repeated))]
 
 
 def lines_along(frame: Array, axis: int) -> Array:
@@ -136,22 +172,35 @@ def _edges_correlate(lines: Array) -> bool:
     return bool(across > max(0.1, by_chance, 0.8 * min(before, after)))
 
 
-def find_conservation(changes: Sequence[Change], channel: int) -> Finding:
-    """Judge the sum of a channel over its valid cells."""
-    return judge_drifts([relative_drift(a[channel], b[channel]) for a, b in changes])
+def find_conservation(changes: Sequence[Change], channel: int, sizes: CellSizes = ()) -> Finding:
+    """Judge the integral of a channel over its valid cells."""
+    return judge_drifts([relative_drift(a[channel], b[channel], sizes) for a, b in changes])
+
+
+def _size_vectors(sizes: CellSizes, grid: Sequence[int]) -> list[Array]:
+    vectors = []
+    for cells, listed in zip(grid, sizes or [None] * len(grid), strict=True):
+        vector = np.array(listed or (), np.float64)
+        if len(vector) <= MOST_END_CELLS:
+            vector = np.concatenate([vector, np.ones(cells - 2 * len(vector)), vector[::-1]])
+        vectors.append(vector)
+    return vectors
 
 
 @np.errstate(all="ignore")
-def relative_drift(earlier: Array, later: Array) -> float | None:
+def relative_drift(earlier: Array, later: Array, sizes: CellSizes = ()) -> float | None:
     """Return the change of a field's mean over that of its cells, unless rounding hides it."""
-    earlier, later = earlier.reshape(-1), later.reshape(-1)
+    along, *across = _size_vectors(sizes, later.shape)
+    rows = max(1, BLOCK * len(later) // later.size)
     sums = np.zeros(4)
-    for first in range(0, later.size, BLOCK):
-        values = later[first : first + BLOCK].astype(np.float64)
-        change = values - earlier[first : first + BLOCK]
+    for first in range(0, len(later), rows):
+        block = slice(first, first + rows)
+        values = later[block].astype(np.float64)
+        change = values - earlier[block]
         valid = ~np.isnan(change)
+        weights = functools.reduce(np.multiply.outer, [along[block], *across])[valid]
         values, change = values[valid], change[valid]
-        sums += np.array([len(change), change.sum(), change @ change, values @ values])
+        sums += np.array([weights.sum(), *(weights @ x for x in (change, change**2, values**2))])
     drift, squared_change, squared_value = sums[1:] / sums[0]
     size = math.sqrt(squared_change)
     rounding = 4 * ROUNDING * math.sqrt(squared_value / later.size)
@@ -165,7 +214,7 @@ def judge_drifts(drifts: Sequence[float | None]) -> Finding:
     if not ratios:
         return Finding(None, "it hardly changes")
     ratio = float(np.mean(ratios))
-    evidence = f"its mean changes by {ratio:.1g} of what its cells do"
+    evidence = f"between outputs, its mean changes {ratio:.1g} times as much as a typical cell"
     if ratio > CHANGED:
         return Finding(False, evidence)
     return Finding(True if ratio < KEPT else None, evidence)

@@ -162,6 +162,6 @@ def _lines_of(names: Sequence[str], width: int) -> Iterator[str]:
 
 def ledger_text(source: Inventory, entries: Mapping[str, Entry]) -> str:
     """Return the comments that end a generated config."""
-    name = " ".join(sanitise_text(source.path.name).split())
+    name = " ".join(sanitise_text(source.title or source.path.name).split())
     lines = [f"# The arrays and numbers of {name}:", *ledger_comments(entries)]
     return "\n" + "".join(f"{line}\n" for line in lines)

@@ -59,6 +59,8 @@ class Inventory:
 
     `boxes`, `iterations` and `times_s` have one entry per readable iteration. Of a source with an
     `inferred` layout, they cover only the first `MAX_OUTPUTS`, and `stamps` the first `MAX_STAMPS`.
+    If the file is only a sample of a generator, `title` names that, `section` is the `source` of
+    its config, and `warnings` say what was assumed for it.
     """
 
     path: Path
@@ -75,6 +77,14 @@ class Inventory:
     stamps: list[tuple[Stamp, Sequence[str]]] = field(default_factory=list)  # with the records
     arrays: StoredArrays = field(default_factory=StoredArrays)
     parameters: dict[str, list[float]] = field(default_factory=dict)  # as far as `stamps`
+    title: str = ""
+    section: str = ""
+    warnings: Sequence[str] = ()
+
+    @property
+    def name(self) -> str:
+        """What messages call the source."""
+        return self.title or str(self.path)
 
     @cached_property
     def varying_parameters(self) -> list[str]:

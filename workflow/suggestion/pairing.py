@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -20,6 +20,13 @@ from workflow.types import Array
 from workflow.windows.period import ANY_INTERVAL, TIME_TOLERANCE, Instant, own_iteration
 
 NEXT_STEP = "transforms.fields:NextStep"
+EXPLAINED = {
+    "unroll": "steps for which the model is fed its own output in training",
+    "period": "steps between the outputs of this sample; remove it for another numbering",
+    "interval_s": "time between outputs, as in this sample; others are left out",
+    "tolerance": "by which intervals may differ, as they do in this sample; 1 allows any",
+    "given": "fields that are inputs, but are not predicted",
+}
 MIN_WINDOWS = 2  # that unrolling must leave of a finished source
 FEW_OUTPUTS = 25  # too few to judge by, if more are to come
 SHORT_MEMBER = 50  # outputs, each of which has 2 % or more of a uniform reservoir
@@ -42,8 +49,15 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
         widest = _count({"tolerance": ANY_INTERVAL}, stamps)
         if single.training < LEAST_SHARE * widest.training:
             settings, single = {"tolerance": ANY_INTERVAL}, widest
-    if not unroll:
-        return settings
+    if unroll:
+        settings = _with_unroll(source, records, settings, single)
+    return _without_inferable(source, records, settings)
+
+
+def _with_unroll(
+    source: Inventory, records: Sequence[str], settings: dict[str, Any], single: Counts
+) -> dict[str, Any]:
+    stamps = source.stamps_with(records)
     if not source.recording.finished and len(stamps) < FEW_OUTPUTS:
         return settings | {"unroll": UNROLL}
     for steps in range(UNROLL, 1, -1):
@@ -53,6 +67,34 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
         if is_covered and (counts.validation or not single.validation):
             return unrolled
     return settings
+
+
+def _without_inferable(
+    source: Inventory, records: Sequence[str], settings: dict[str, Any]
+) -> dict[str, Any]:
+    """Leave the period to the run if that finds it, as the next source may be numbered anew."""
+    free = {key: value for key, value in settings.items() if key != "period"}
+    if free == settings:
+        return settings
+    stamps = source.stamps_with(records)
+    fixed, found = (
+        _count(s, stamps, validation_period(source, records, s)) for s in (settings, free)
+    )
+    has_enough = found.training >= min(MIN_WINDOWS, fixed.training) or not source.recording.finished
+    loses_one = found.training + found.validation >= fixed.training + fixed.validation - 1
+    return (
+        free
+        if has_enough and loses_one and (found.validation or not fixed.validation)
+        else settings
+    )
+
+
+def pairing_comments(settings: Mapping[str, Any]) -> str:
+    """Return lines of the chain that explain the `pairing_settings`."""
+    lines = [f"{key}: {why}" for key, why in EXPLAINED.items() if key in settings]
+    if 1 < settings.get("unroll", UNROLL) < UNROLL:
+        lines.append(f"This short sample has lowered unroll; use {UNROLL} for a longer one.")
+    return "".join(f"\n    # {line}" for line in lines)
 
 
 def validation_period(

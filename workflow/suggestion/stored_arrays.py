@@ -25,6 +25,7 @@ from workflow.suggestion.layouts.names import ENCODING
 ATTRIBUTE = "an unused attribute"
 LATE = "not in the outputs from which the layout was inferred"
 OF_AN_ITERATION = re.compile(r"/data/\d+/")
+BOOKKEEPING = (RANK_TABLE, "snapshot", "timeUnitSI")  # of openPMD, which asks nothing of a user
 INTERNAL = re.compile(r"/?(__openPMD|billow)", re.I)
 
 
@@ -180,11 +181,11 @@ def _of_openpmd(iteration: Iteration) -> Iterator[tuple[str, StoredArray]]:
     variables = step.variables()
     for path in sorted({*variables, *step.attributes()} - components.keys()):
         name, key = path.removeprefix(contents.base), path.rpartition("/")[2]
-        if OF_AN_ITERATION.match(name) or INTERNAL.match(name):
+        if OF_AN_ITERATION.match(name) or INTERNAL.match(name) or name in BOOKKEEPING:
             continue
         if f"/{PATCHES}/" in name:
             yield name[: name.index(PATCHES)] + PATCHES, StoredArray(reason=COORDINATE)
-        elif name in MADE_ANEW or name == RANK_TABLE:
+        elif name in MADE_ANEW:
             yield name, StoredArray(reason=COORDINATE)
         elif path in variables:
             reason = "not a mesh or a particle record that Billow can read"

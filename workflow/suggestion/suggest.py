@@ -26,11 +26,25 @@ from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.infer import InferredLayout
 from workflow.suggestion.layouts.text import layout_lines
 from workflow.suggestion.readers import LIMIT, choose_readers
+from workflow.suggestion.stored_arrays import ATTRIBUTE
 from workflow.suggestion.suggest_declared import suggest_declared_config
-from workflow.suggestion.suggest_fields import OPTIMIZER, RETENTION, STEPS, suggest_field_config
+from workflow.suggestion.suggest_fields import (
+    BATCH_SIZE,
+    BATCHES,
+    OPTIMIZER,
+    RETENTION,
+    SHORT,
+    STALL_BUDGET,
+    STEPS,
+    suggest_field_config,
+    why_lowered,
+)
 from workflow.suggestion.trial import try_config
 from workflow.types import MOMENTUM, Unit
 
+MOST_NAMED = 6  # arrays that are left out
+EVERY = 6  # outputs, of which one is held out
+LEARNERS = 2
 LR = 0.03  # at the first step
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
 SOURCE = """\
@@ -51,21 +65,21 @@ transforms:                 # species in this source: {all_species}
     - use: transforms.subsample:Subsample
       species: {species}
       particles: 256
-      short: repeat{weights}
+      short: repeat   # in a box that has fewer particles{weights}
     - {features}
   normaliser:
     use: transforms.normalise:RunningNormaliser
     groups: {{particles: {groups}}}   # columns that share one scale
 
-validation: {{every: {every}}}
+validation: {{every: {every}}}      # one output in so many is held out{why_every}
 
-replay:
-  batch_size: {batch_size}
-{retention}  batches_per_sample: {batches}
-  stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
+replay:                     # keeps earlier samples in memory, to train on them again
+  batch_size: {batch_size}{why_batch}
+{retention}  batches_per_sample: {batches:<5} # training steps for each new sample{why_batches}\
+{stall_budget}
 
 learners:
-  count: {learners}
+  count: {learners}{why_learners}
   model: {{use: "learners.mixture:CloudMixture", points: 256, features: {columns}}}
 """
 
@@ -80,10 +94,12 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
         ConfigError: The source has no such particles, or would give no training sample.
     """
     proposal = _propose(source, species)
-    outcome = [*try_config(source, proposal.text), *proposal.warnings]
+    outcome = [*try_config(source, proposal.text), *proposal.warnings, *source.warnings]
     entries = account(source, proposal)
-    if unused := sum(entry.role == LEFT_OUT for entry in entries.values()):
-        outcome.append(f"The config leaves out {unused} of {len(entries)} arrays and numbers.")
+    unused = [n for n, one in entries.items() if one.role == LEFT_OUT and one.reason != ATTRIBUTE]
+    if unused:
+        more = f" and {len(unused) - MOST_NAMED} more" if len(unused) > MOST_NAMED else ""
+        outcome.append(f"The config leaves out {', '.join(unused[:MOST_NAMED])}{more}.")
     text = proposal.text + ledger_text(source, entries)
     lines = (" ".join(sanitise_text(line).split()) for line in outcome)
     return text + "\n" + "".join(f"{TRIED}{line}\n" for line in lines)
@@ -99,20 +115,20 @@ def _propose(source: Inventory, species: str | None) -> Proposal:
         _refuse_fixed_points(source.path, source.inferred)
     if not totals and "DetectorFrequency" in source.meshes:
         raise ConfigError(
-            f"{source.path} has only radiation. Add the particles of the same simulation with a "
+            f"{source.name} has only radiation. Add the particles of the same simulation with a "
             "second --from."
         )
     if not totals and species is None:
-        return suggest_field_config(source)
+        return suggest_field_config(source, _source_section(source))
     if not totals:
         raise ConfigError(
-            f"{source.path} has no particles (meshes: {', '.join(source.meshes) or 'none'}). "
+            f"{source.name} has no particles (meshes: {', '.join(source.meshes) or 'none'}). "
             "Remove --species to train on the meshes."
         )
     species = species or max(sorted(totals), key=totals.__getitem__)
     if species not in totals:
         raise ConfigError(
-            f"{source.path} has no particles of '{species}'. Choose from: {', '.join(totals)}."
+            f"{source.name} has no particles of '{species}'. Choose from: {', '.join(totals)}."
         )
     info = source.species[species]
     weights = likely_weights(info.units)
@@ -123,6 +139,10 @@ def _propose(source: Inventory, species: str | None) -> Proposal:
     readers, per_reader = choose_readers(max(source.boxes), max(info.counts))
     boxes = readers * per_reader or sum(source.boxes) / len(source.boxes)
     samples = iterations * boxes
+    every = min(EVERY, max(2, len(source.boxes)))
+    batch_size = min(BATCH_SIZE, max(2, iterations // 2))
+    batches = max(BATCHES, math.ceil(STEPS / samples))
+    learners = LEARNERS if iterations >= 40 else 1
     text = (TEMPLATE + OPTIMIZER).format(
         source=_source_section(source),
         tiles=json.dumps(dict.fromkeys(source.axes or ("x", "y"), 2)),
@@ -133,11 +153,16 @@ def _propose(source: Inventory, species: str | None) -> Proposal:
         weights=_weights_line(weights, info.weight_signs),
         features=features,
         groups=groups,
-        every=min(6, max(2, len(source.boxes))),
-        batch_size=min(8, max(2, iterations // 2)),
+        every=every,
+        why_every=f"\n# That {SHORT.format(EVERY)}." if every != EVERY else "",
+        batch_size=batch_size,
+        why_batch=why_lowered(batch_size),
         retention=RETENTION,
-        batches=max(4, math.ceil(STEPS / samples)),
-        learners=2 if iterations >= 40 else 1,
+        batches=batches,
+        why_batches=f"\n  # That {SHORT.format(BATCHES)}." if batches != BATCHES else "",
+        stall_budget="" if source.section else STALL_BUDGET,
+        learners=learners,
+        why_learners=f"   # {SHORT.format(LEARNERS)}" if learners != LEARNERS else "",
         lr=LR,
         columns=sum(map(len, groups)),
     )
@@ -166,6 +191,8 @@ def _refuse_fixed_points(path: Path, inferred: InferredLayout) -> None:
 
 
 def _source_section(source: Inventory) -> str:
+    if source.section:
+        return source.section
     contact = _quote(str(source.path).replace("$", "$$"))
     layout = layout_lines(source.inferred) if source.inferred else ()
     text = SOURCE.format(contact=contact, follow=json.dumps(not source.recording.finished))

@@ -12,17 +12,24 @@ from workflow.suggestion.array_ledger import Proposal
 from workflow.suggestion.domain_settings import DomainSettings, domain_settings
 from workflow.suggestion.inventory import Inventory
 from workflow.suggestion.layouts.text import flow
-from workflow.suggestion.pairing import pairing_settings, takes_interval
+from workflow.suggestion.pairing import (
+    NEXT_STEP,
+    pairing_comments,
+    pairing_settings,
+    takes_interval,
+)
 from workflow.suggestion.reach import Travel, is_large
 from workflow.suggestion.suggest_fields import (
     AFTER_MODEL,
     ASSEMBLE,
+    BATCH_SIZE,
     BEFORE_MODEL,
     NOISY_STEPS,
     PATCH_STEPS,
     STEPS,
     replay_settings,
     storage_settings,
+    why_lowered,
     with_rollouts,
 )
 from workflow.windows.period import INTERVAL
@@ -35,15 +42,15 @@ seed: 1
 
 {source}
 transforms:
-  count: 1
+  count: 1                  # processes that read and transform the outputs
   chain:
-{chain}
+{chain}{why_options}
 
 """
 MODEL = """\
     inputs: {inputs}
     network: {network}
-{domain}    predict_change: {predict_change}
+{domain}    predict_change: {predict_change:7} # whether the network gives only a change
 {rollouts}\
 """
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
@@ -97,7 +104,9 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     chain: list[Stage] = [{"use": "transforms.fields:NextStep", "records": predicted}]
     prescribed = {k: patches for k, patches in source.inferred.prescribed.items() if k in predicted}
     chain[0] |= {"given": given + [PRESCRIBED] * bool(prescribed)} if given else {}
-    batch_size = min(8, max(2, len(source.recording.iterations) // 4))
+    batch_size = BATCH_SIZE
+    if mesh is not None:  # whose batches are costly
+        batch_size = min(BATCH_SIZE, max(2, len(source.recording.iterations) // 4))
     has_seeds = _count_edges(source, mesh) * batch_size > MAX_EDGES
     fits = _count_edges(source, mesh) * batch_size * UNROLL <= MAX_EDGES
     obstacle = "" if fits else "the mesh is too large"
@@ -122,7 +131,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         first = _on_grid(grid, staggered=len(shapes) > 1)
         chain = first + chain
         shape = (seen.channels(predicted), *grid)
-        domain = domain_settings(source, first, predicted, shape=shape, steady=steady)
+        domain = domain_settings(source, first, predicted, shape=shape, steady=steady, given=given)
         network = domain.network(**sizes)
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
@@ -130,6 +139,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         network = _graph_network(source, mesh, sizes)
     settings = replay_settings(domain.travel, batch_size) | {"rollouts": ""}
+    settings["why_batch"] = why_lowered(batch_size)
     changing = predicted + given if steady else predicted
     values = _frame_values(source, changing, varying)
     settings |= storage_settings(
@@ -139,10 +149,12 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     if not steady:
         on_grid = mesh is None
         settings = with_rollouts(settings, source, predicted, pairing, obstacle, on_grid=on_grid)
+    next_step = next(place for place, stage in enumerate(chain) if stage["use"] == NEXT_STEP)
     steps = STEPS if steady else NOISY_STEPS
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
+        why_options=pairing_comments(chain[next_step]),
         **settings,
         domain=domain.model_lines(),
         inputs=flow(["input"] if mesh is None else ["input", "positions", "edges"]),
@@ -206,6 +218,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     text = TEMPLATE.format(
         source=section,
         chain="\n".join(f"    - {flow(stage)}" for stage in chain),
+        why_options="",
         **replay_settings(Travel(), 2) | (LARGE if has_seeds else {}),
         **storage_settings(
             _frame_values(source, inputs + fields, names),

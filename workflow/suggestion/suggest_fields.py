@@ -16,6 +16,7 @@ from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
+from workflow.streams.openpmd.schema import OFF_GRID
 from workflow.suggestion.array_ledger import Proposal
 from workflow.suggestion.domain_settings import domain_settings
 from workflow.suggestion.inventory import Inventory, readable_iterations
@@ -23,6 +24,7 @@ from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import (
     count_samples,
     has_short_members,
+    pairing_comments,
     pairing_settings,
     takes_interval,
     validation_period,
@@ -58,17 +60,22 @@ DAMPING = "    damping: 0.25           # also in fields that are stronger than i
 NO_UNROLLING = "    # Check: NextStep has no unroll, because {}. Rollouts may be less stable.\n"
 RETENTION = """\
   keep: RegimeBalanced      # a long stream's rare regimes stay in the reservoir
-  evict: RegimeBalanced
+  evict: RegimeBalanced     # and the most redundant sample leaves it
 """
+NO_RETENTION = "  # For longer members than this sample's, set keep and evict to RegimeBalanced.\n"
+STALL_BUDGET = """
+  stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up"""
+BATCH_SIZE = 8
+SHORT = "suits this short sample; {} for a longer one"
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
-validation: {{{validation}}}{why_every}
+validation: {{{validation}}}   # windows: consecutive samples that are held out together{why_every}
 
-replay:
-  batch_size: {batch_size}
-  replay_fraction: 0.9
-{retention}  batches_per_sample: {batches}{patches}{reservoir}
-  stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
+replay:                     # keeps earlier samples in memory, to train on them again
+  batch_size: {batch_size}{why_batch}
+  replay_fraction: 0.9      # of a batch that is drawn from earlier samples
+{retention}  batches_per_sample: {batches:<5} # training steps for each new sample{why_batches}\
+{patches}{reservoir}{stall_budget}
 
 learners:
   count: 1
@@ -80,7 +87,7 @@ LOSS = """\
     loss: {{use: "learners.components.losses:RootMeanSquareError"}}
 """
 OPTIMIZER = """\
-  optimizer: {{use: "learners.optimizers:Soap", lr: {lr}}}
+  optimizer: {{use: "learners.optimizers:Soap", lr: {lr}}}   # a preconditioned Adam
   schedule: {{use: "learners.torch_optim:InverseSquareRoot"}}   # for a stream of any length
   ema: 0.99                 # validate and export a moving average of the weights
 """
@@ -90,7 +97,7 @@ LIMITS = f"""\
 
 limits:
   steps_before_end: {STEPS_BEFORE_END}    # for finished files; batches_per_sample is lowered to fit
-  steps_after_end: {{after_end}}
+  steps_after_end: {{after_end:<8}} # further training steps once the data has ended
 """
 AFTER_MODEL = FLOAT32 + LOSS + OPTIMIZER + LIMITS
 DATA = """\
@@ -98,28 +105,28 @@ DATA = """\
 name: my-run
 seed: 1
 
-source:
-  contact: {contact}   # or the .sst contact file of the running simulation
-  follow: {follow:18}# true: also read files that the simulation has yet to write
-
+{source}
 transforms:                 # meshes in this source: {meshes}
-  count: 1
-  chain:
-    - {{use: "transforms.fields:Assemble"}}   # one sample of the whole domain per output
-    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{parameters}
+  count: 1                  # processes that read and transform the outputs
+  chain:{assemble}
+    - {{use: "transforms.fields:NextStep", records: {records}{options}}}{why_options}{parameters}
 
 """
+WHOLE = f"\n    - {flow(ASSEMBLE)}   # one sample of the whole domain per output"
 PARAMETERS = '\n    - {{use: "transforms.fields:Parameters", names: {}, append_to: input}}'
 MODEL = """\
     network: {network}
-{domain}    predict_change: true
+{domain}    predict_change: true    # the network gives the change from one output to the next
 {rollouts}\
 """
 TEMPLATE = DATA + BEFORE_MODEL + MODEL + AFTER_MODEL
 
 
-def suggest_field_config(source: Inventory) -> Proposal:
+def suggest_field_config(source: Inventory, section: str) -> Proposal:
     """Return YAML that trains a network on the meshes that share the source's main grid.
+
+    Args:
+        section: The text of the config's `source` section.
 
     Raises:
         ConfigError: There is no such mesh, or only one output of it.
@@ -127,29 +134,33 @@ def suggest_field_config(source: Inventory) -> Proposal:
     channels, static, grid, numbers = _survey(source)
     if not channels:
         raise ConfigError(
-            f"{source.path} has no particles and no mesh on a grid (meshes: "
+            f"{source.name} has no particles and no mesh on a grid (meshes: "
             f"{', '.join(source.meshes) or 'none'}). It needs a transform of your own; see "
             "docs/pytorch.md."
         )
     if len(numbers) < 2 and source.recording.finished:
         raise ConfigError(
-            f"{source.path} has no particles and only one output of its meshes. Predicting the "
+            f"{source.name} has no particles and only one output of its meshes. Predicting the "
             "next output needs at least two."
         )
     records, count = [*channels], sum(channels.values())
     pairing = pairing_settings(source, records, unroll=True)
     options = {"given": [*static], **pairing}
     shape = (count, *grid)
-    domain = domain_settings(source, [ASSEMBLE], records, shape=shape)
+    stages = [ASSEMBLE] if source.axes else []  # a histogram has no boxes to assemble
+    domain = domain_settings(source, stages, records, shape=shape, given=[*static])
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(options)
-    replay = replay_settings(domain.travel, min(8, max(2, len(numbers) // 2)))
+    replay = replay_settings(domain.travel, BATCH_SIZE)
     frame_values = math.prod(grid) * (count + len(parameters))
     replay |= storage_settings(frame_values, pairing, in_patches=is_large(grid))
+    if source.section:  # these simulations run only for the training
+        replay["stall_budget"] = ""
     extra = sum(static.values()) + len(parameters)
     network = domain.network(channels=count, **{"extra_channels": extra} if extra else {})
     text = TEMPLATE.format(
-        contact=json.dumps(str(source.path).replace("$", "$$"), ensure_ascii=False),
-        follow=json.dumps(not source.recording.finished),
+        source=section,
+        assemble=WHOLE if stages else "",
+        why_options=pairing_comments({key: value for key, value in options.items() if value}),
         meshes=json.dumps(sorted(source.meshes))[1:-1],
         records=json.dumps([*channels], ensure_ascii=False),
         options="".join(
@@ -196,30 +207,38 @@ def with_rollouts(
         noise = GRID_NOISE + (DAMPING if replay["patches"] else FREE_ROLLOUT)
     if has_short_members(source, records):
         # Each brings every phase, and balancing gave their rollouts no gain.
-        replay = replay | {"retention": ""}
+        replay = replay | {"retention": NO_RETENTION}
     if "unroll" not in pairing:
         why = obstacle or "too few outputs follow each other"
         return replay | {"rollouts": noise + NO_UNROLLING.format(why)}
     settings = replay | {"rollouts": noise}
     if every := validation_period(source, records, pairing):
         settings["validation"] += f", every: {every}"
-        settings["why_every"] = "   # `every` suits this short sample; remove it for more data"
+        settings["why_every"] = "\n# `every` suits this short sample; remove it for more data"
     if not source.recording.finished:
         return settings
     samples = count_samples(source, records, pairing)
-    if not replay["patches"]:  # half a batch starts training, or a full recent buffer
-        settings["batch_size"] = min(replay["batch_size"], 2 * samples)
+    if not replay["patches"] and 2 * samples < replay["batch_size"]:  # half of it starts training
+        settings |= {"batch_size": 2 * samples, "why_batch": why_lowered(2 * samples)}
     if any(stamp.member for stamp, _ in source.stamps):  # short members have far fewer windows
         single = count_samples(source, records, pairing | {"unroll": 1})
-        settings["batches"] = round(replay["batches"] * single / samples)
+        if single >= 1.5 * samples:
+            settings["batches"] = round(replay["batches"] * single / samples)
+            settings["why_batches"] = f"\n  # That {SHORT.format(replay['batches'])}."
     return settings
+
+
+def why_lowered(batch_size: int) -> str:
+    """Return the comment on a batch size that follows from the length of the sample."""
+    return f"   # {SHORT.format(BATCH_SIZE)}" if batch_size < BATCH_SIZE else ""
 
 
 def replay_settings(travel: Travel, batch_size: int) -> dict[str, Any]:
     """Return most values of `BEFORE_MODEL`. A large grid is trained on in patches that cover it."""
     settings: dict[str, Any] = {"batch_size": batch_size, "batches": BATCHES}
     settings |= {"retention": RETENTION, "validation": f"windows: {ValidationConfig().windows}"}
-    settings |= dict.fromkeys(("patches", "why_every"), "")
+    settings |= dict.fromkeys(("patches", "why_every", "why_batch", "why_batches"), "")
+    settings["stall_budget"] = STALL_BUDGET
     grid = travel.grid
     if not is_large(grid):
         return settings
@@ -251,7 +270,7 @@ def storage_settings(
     recent = (RECENT_OUTPUTS if in_patches else LEAST_RECENT) + per_sample - 1
     fitting = (REPLAY_BYTES // frame_bytes - recent) // per_sample
     samples = min(most or default, max(MIN_RESERVOIR, fitting))
-    lines = [f"recent: {RECENT_OUTPUTS}"] if in_patches else []
+    lines = [f"recent: {RECENT_OUTPUTS}   # newest samples that are kept"] if in_patches else []
     if samples != default:
         frames = recent + samples * per_sample
         why = f"replay then holds up to {frames} frames, or {frames * frame_bytes / 2**30:.1f} GiB"
@@ -289,7 +308,9 @@ def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[in
 def _main_meshes(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]:
     """Count the channels of the records on the largest grid, by reading one corner of each."""
     found = iteration.meshes.on_grid()
-    if not found or (domain := iteration.boxes[0].domain) is None:
+    if not found:
+        return _histograms(iteration)
+    if (domain := iteration.boxes[0].domain) is None:
         return {}, ()
     grid = found[0][1].shape
     tiles = {axis: min(n, 8) for axis, n in zip(domain.axes, domain.shape, strict=True)}
@@ -302,3 +323,15 @@ def _main_meshes(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]
             if isinstance(frame, Frame):
                 channels[name] = len(stack(frame, [name]))
     return channels, grid
+
+
+def _histograms(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]:
+    """Like `_main_meshes`, for meshes whose axes are not all spatial, such as (ux, x)."""
+    contents = iteration.contents
+    meshes = sorted(name for name in contents.meshes if name not in OFF_GRID)
+    shapes = {name: contents.shape(contents.records[name][0]) for name in meshes}
+    grids = [shape for shape in shapes.values() if 1 <= len(shape) <= 3 and min(shape) > 1]
+    grid = max(grids, key=math.prod, default=())
+    return {
+        name: len(contents.records[name]) for name in meshes if grid and shapes[name] == grid
+    }, grid

@@ -123,6 +123,6 @@ def _require_samples(source: Inventory, counts: Counts) -> None:
         return
     reasons = counts.dropped.faults() or [(why, n) for (why, _), n in counts.dropped.most_common()]
     raise ConfigError(
-        f"{source.path}: none of {counts.total} outputs would become a training sample."
+        f"{source.name}: none of {counts.total} outputs would become a training sample."
         + "".join(f" {count} are dropped: {reason}." for reason, count in reasons[:3])
     )

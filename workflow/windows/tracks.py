@@ -100,6 +100,7 @@ class TimeWindows:
         self.other_step: Instant | None = None
         self._stream = ""
         self._matched = False
+        self._refused: Instant | None = None  # the first interval that the settings ruled out
         self._tracks: dict[Place, tuple[Output, ...]] = {}
         self._kept: dict[tuple[int, int, str], GivenField] = {}  # by place and record
         self._ranges: dict[str, tuple[float, float]] = {}  # of each component's accepted values
@@ -394,7 +395,19 @@ class TimeWindows:
                 f"{outputs} that are {now.interval} apart are left out, because the model's "
                 f"interval is {self.step.known}.",
             )
-        return (), GAP if self.step.known else NO_STEP
+        return (), GAP if self.step.known else self._why_no_step(now.interval)
+
+    def _why_no_step(self, interval: Instant) -> str:
+        """Name only the first interval that was refused, as each text is a reason in the ledger."""
+        if not (self.step.period or self.step.interval_s):
+            return NO_STEP
+        self._refused = self._refused or interval
+        asked = {"period": self.step.period, "interval_s": self.step.interval_s}
+        settings = " and ".join(f"{key}: {value:g}" for key, value in asked.items() if value)
+        return (
+            f"{NO_WINDOW}: NextStep has {settings}, but the outputs are {self._refused} apart; "
+            "correct or remove that setting"
+        )
 
     def _warn(self, topic: str, message: str) -> None:
         if topic not in self._warned:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from workflow.cli import jobs
-from workflow.jobs import queue_watch, slurm
+from workflow.jobs import queue_watch, slurm, slurm_commands
 from workflow.jobs.job import EXIT_CODE, LOG, SCRIPT, write_manifest
 from workflow.state.liveness import RunStatus
 
@@ -67,3 +67,28 @@ def test_following_a_job_queries_every_half_minute(controller, capsys):
     assert len(controller.queries) - len(later) <= 4
     assert all(30 <= after - before < 40 for before, after in pairwise(later))
     assert 300 <= later[-1] < 340
+
+
+def test_a_query_for_several_own_jobs_is_limited_to_the_user(controller, monkeypatch):
+    def squeue(*words):
+        limited.append("--me" in words)
+        return controller.squeue(*words)
+
+    limited, folders = [], [controller.submit(str(job_id)) for job_id in range(2)]
+    for folder in folders:
+        (folder / SCRIPT).touch()
+    monkeypatch.setattr(slurm, "command", squeue)
+    found = [jobs.find_job(folder) for folder in folders]
+    slurm.statuses(found)
+    monkeypatch.setattr(slurm.os, "getuid", lambda: -5)
+    assert [status.state for status in slurm.statuses(found)] == ["PENDING"] * 2
+    assert limited == [True, False]
+
+
+@pytest.mark.parametrize(("cpus", "job_threads"), [(8, None), (4, 1), (8, 2)])
+def test_the_cores_of_a_job_are_known_without_its_details(monkeypatch, cpus, job_threads):
+    monkeypatch.setattr(slurm_commands, "command", lambda *words: "2" * (words[0] == "sinfo"))
+    for name in ("JOB_ID", "CPUS_ON_NODE", "JOB_CPUS_PER_NODE"):
+        monkeypatch.setenv(f"SLURM_{name}", str(cpus))
+    monkeypatch.setenv("SLURMD_NODENAME", "node")
+    assert slurm_commands.cores_per_node(job_threads) == 4

@@ -24,7 +24,8 @@ def add_commands(add: AddCommand) -> None:
         action="append",
         type=Path,
         metavar="SOURCE",
-        help="write a config for this simulation output; give it twice for particles and radiation",
+        help="write a config for this simulation output, or a parameter study for the generator "
+        "module:function; give two outputs for particles and radiation",
     )
     origin.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
     init.add_argument(
@@ -59,6 +60,7 @@ def _init(options: argparse.Namespace) -> int:
 
 
 def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> str:
+    from workflow.suggestion.generator_study import names_function, sampled
     from workflow.suggestion.inventory import take_inventory
     from workflow.suggestion.suggest import TRIED, suggest_config
     from workflow.suggestion.suggest_inversion import suggest_inversion_config
@@ -67,10 +69,16 @@ def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> 
         raise ConfigError(
             f"--from was given {len(paths)} times. Give one source, or particles and radiation."
         )
-    sources = [take_inventory(path, axes) for path in paths]
-    if len(sources) == 2:
-        return suggest_inversion_config(sources[0], sources[1], species)
-    text = suggest_config(sources[0], species)
+    if len(paths) == 2:
+        first, second = (take_inventory(path, axes) for path in paths)
+        return suggest_inversion_config(first, second, species)
+    if not names_function(paths[0]):
+        text = suggest_config(take_inventory(paths[0], axes), species)
+    elif axes:
+        raise ConfigError("The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes.")
+    else:
+        with sampled(str(paths[0])) as source:
+            text = suggest_config(source, species)
     for line in text.splitlines():
         if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment
             print(line.removeprefix(TRIED), file=sys.stderr)

@@ -516,6 +516,7 @@ def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> Non
         {name: batch_from_arrays(arrays, plan.normaliser) for name, arrays in batches.items()},
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(plan.config.parts)],
         arrays_with_prefix(saved, "statistics"),
+        plan.config.limits.steps_after_end,
     )
 
 

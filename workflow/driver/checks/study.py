@@ -14,6 +14,7 @@ from workflow.driver.planning.schedule_length import declared_length
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import Design
 from workflow.ensemble.space import Axis
+from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.monitor.wording import counted
 from workflow.training.schedule_check import ESTIMATED, FIT, KEPT, ScheduleCheck
@@ -43,6 +44,14 @@ def describe_study(plan: Plan, length: RunLength) -> Iterator[str]:
         yield f"expected: {length.samples} training samples{limit}; {length.unknown}"
     else:
         yield f"expected: {length.samples} training samples, about {length.steps} steps"
+
+
+def require_samples(length: RunLength) -> None:
+    """Raise ConfigError if the outputs of the source would give no training sample."""
+    if length.samples == 0:
+        raise ConfigError(
+            f"No output of the source would become a training sample.{length.dropped}"
+        )
 
 
 def _describe_axis(axis: Axis) -> str:

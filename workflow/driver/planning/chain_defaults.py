@@ -195,6 +195,7 @@ def build_sampler(
             history=windows.history if windows else 0,
             meshes=chains.has_mesh(chain),
             traits=model.traits() if skips_rims and behaviour.patches_of_domain else None,
+            repeated=ModelAttributes(model).repeated or (),
         )
     shard = plugins.load(config.replay.use, "replay.use") if sampler else None
     if shard and "sampler" not in (plugins.parameters_of(shard) or ()):

@@ -41,11 +41,15 @@ ENOUGH_MEMBERS = 16  # to infer the length of the others
 
 
 class RunLength(NamedTuple):
-    """What to expect if no frame is dropped. `unknown` says why a value is None."""
+    """What to expect if no frame is dropped. `unknown` says why a value is None.
+
+    If there are no samples, `dropped` has the commonest reasons.
+    """
 
     samples: int | None = None
     steps: int | None = None
     unknown: str = NO_LENGTH
+    dropped: str = ""
 
 
 class Listing(NamedTuple):
@@ -86,6 +90,10 @@ def estimate_length(
     if name := tally.counter.uncertain:
         return RunLength(unknown=f"outputs without '{name}' give samples only if it is constant")
     samples = round(tally.samples * listing.total / max(1, len(listing.outputs)))
+    if not samples:
+        reasons = tally.counter.counts.dropped.most_common(2)
+        dropped = "".join(f" {count} are dropped: {why}." for (why, _), count in reasons)
+        return RunLength(0, 0, "", dropped)
     if tally.pacing.most:
         return RunLength(samples, unknown="the steps follow the speed of the simulation")
     steps = tally.steps_for(samples)

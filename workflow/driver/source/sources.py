@@ -16,7 +16,9 @@ from workflow.config.source import SourceConfig, secondary_engine
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.producer_main import write_missed
 from workflow.ensemble.multiplexer import Multiplexer
+from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, open_stream
 from workflow.ingest.scheduling.member_stream import MemberStream
 from workflow.protocols import Producer
@@ -459,6 +461,10 @@ class MemberSource(_BaseSource):
         self._config = plan.config
         self._folder = folder
         self._inline = inline
+        self._records = UsedRecords(
+            used=chains.readable_records(plan.chain),
+            mandatory=chains.missing_records(plan.chain, ()),
+        )
         self.live = False
         self.stream: MemberStream | None = None
 
@@ -468,7 +474,7 @@ class MemberSource(_BaseSource):
     def start(self) -> None:
         self.epoch = self.first
         self.stream = MemberStream(
-            Multiplexer(self._config, self._folder, inline=self._inline),
+            Multiplexer(self._config, self._folder, inline=self._inline, records=self._records),
             Journal(self._folder / "journal" / f"producer-{self.epoch}.jsonl", source="producer"),
             epoch=self.epoch,
         )

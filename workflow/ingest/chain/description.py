@@ -53,13 +53,18 @@ def missing_records(chain: Sequence[Transform], available: Iterable[str]) -> tup
     return tuple(record for record in dict.fromkeys(records) if not is_available(record, present))
 
 
-def offered_records(chain: Sequence[Transform], available: Iterable[str]) -> tuple[str, ...]:
-    """Return the required and optional records that are among the `available` ones."""
-    present = set(available)
+def readable_records(chain: Sequence[Transform]) -> tuple[str, ...]:
+    """Return the required records, and then the optional ones."""
     records = list(required_records(chain))
     for stage in chain:
         records += abilities.optional_records(stage)
-    return tuple(record for record in dict.fromkeys(records) if is_available(record, present))
+    return tuple(dict.fromkeys(records))
+
+
+def offered_records(chain: Sequence[Transform], available: Iterable[str]) -> tuple[str, ...]:
+    """Return the required and optional records that are among the `available` ones."""
+    present = set(available)
+    return tuple(record for record in readable_records(chain) if is_available(record, present))
 
 
 def records_to_read(chain: Sequence[Transform], available: Collection[str]) -> tuple[str, ...]:

@@ -189,6 +189,8 @@ class Iteration:
 
     def size(self) -> int:
         """Return the total size of all non-constant components in bytes."""
+        if isinstance(self._step, LayoutStep) and self._step.offered_bytes is not None:
+            return self._step.offered_bytes
         present = {c for components in self.contents.records.values() for c in components}
         return sum(
             math.prod(self.contents.shape(c)) * self._step.itemsize(self.contents.full(c))
@@ -448,6 +450,16 @@ def _changed(original: T, **attributes: object) -> T:
     new = object.__new__(type(original))
     vars(new).update(vars(original), **attributes)
     return new
+
+
+def records_to_copy(
+    used: Collection[str], offered: Collection[str], *, placed: bool = True
+) -> set[str]:
+    """Return the offered records that have some components and, if `placed`, their positions."""
+    records = {*used, *(name.rpartition("/")[0] for name in used if "/" in name)}
+    for owner in {name.partition("/")[0] for name in used if placed}:
+        records |= {f"{owner}/position", f"{owner}/positionOffset"}
+    return records.intersection(offered)
 
 
 def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -> Layout:

@@ -264,6 +264,7 @@ class LayoutStep:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
+        self.offered_bytes = layout.offered_bytes
 
     def variables(self) -> Collection[str]:
         return self._layout.variables.keys()

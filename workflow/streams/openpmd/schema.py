@@ -77,6 +77,7 @@ class Layout:
     groups: set[str] = field(default_factory=set)
     static: AttributeSet | None = None  # static attributes shared with other iterations
     varying: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `static` is set
+    offered_bytes: int | None = None  # of the iteration, if this is a copy of a part of it
 
     def group(self: Layout | AttributeSet, path: str) -> None:
         """Add a group and its ancestors."""

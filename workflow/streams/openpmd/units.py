@@ -8,7 +8,7 @@ import re
 import numpy as np
 
 from workflow.contract.particle_names import MOMENTUM_RECORDS
-from workflow.contract.units import parse_unit, unit_text
+from workflow.contract.units import parse_unit, two_readings, unit_text
 from workflow.errors import ConfigError
 from workflow.types import DIMENSIONLESS, MOMENTUM, VELOCITY, Unit
 
@@ -43,6 +43,10 @@ def record_unit(path: str, given: Unit | str | float) -> Unit:
 def _parsed(text: str) -> Unit:
     if PRODUCT_AFTER_SLASH.search(text.replace("**", "^")):
         raise ConfigError(f"The unit '{text}' needs one symbol after each '/', as in W/m/K.")
+    if readings := two_readings(text):
+        raise ConfigError(
+            f"The unit '{text}' can mean {readings[0]} or {readings[1]}. Write one of these."
+        )
     unit = parse_unit(text.strip() or "1")
     if unit is None:
         raise ConfigError(

@@ -12,6 +12,7 @@ and the steps that were drawn before it are entered from their full manifests.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -40,6 +41,8 @@ from workflow.training.replay.snapshot import MAX_INSERTED, ReplaySnapshot
 from workflow.training.replay.statistics import BatchStatistics
 from workflow.types import Array, Batch, Key, Member
 from workflow.utils.prefixes import with_prefixes
+
+log = logging.getLogger(__name__)
 
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
 UNTRAINED_OUTPUTS = 4
@@ -588,9 +591,16 @@ class BatchScheduler:
         batches: Mapping[str, Batch | BatchRecipe],
         shards: Sequence[Any],
         statistics: Mapping[str, Array],
+        steps_after_end: int,
     ) -> None:
         """Restore an unused scheduler, with the states of each shard and of the statistics."""
         self.pacing.load_state(state["pacing"])
+        self.pacing.shorten_end(steps_after_end, drawn=state["made"])
+        if self.pacing.has_ended and self.pacing.after_end > steps_after_end:
+            log.warning(
+                "limits.steps_after_end is now %d, but the run has already drawn %d such steps.",
+                *(steps_after_end, self.pacing.after_end),
+            )
         self._batches_made = self._batches_before = state["made"]
         self._repeats_until = state["repeats_until"]
         self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}

@@ -84,6 +84,11 @@ class Pacing:
         self.after_end = steps
         self.has_ended = True
 
+    def shorten_end(self, steps: int, *, drawn: int) -> None:
+        """Lower the steps after the end to so many, as far as they are not yet `drawn`."""
+        if self.has_ended and steps < self.after_end:
+            self.after_end = max(steps, self.after_end - max(0, self.owed - drawn))
+
     def make_up_for(self, batches: int) -> None:
         """Grant further steps for micro-batches that a step lacks, so that no sample loses any."""
         steps, self._rested = divmod(self._rested + batches, self.parts)

@@ -7,10 +7,20 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from workflow.scoring.domain import Change, axis_name, find_conservation, find_periodicity
+from workflow.scoring.domain import (
+    CellSizes,
+    Change,
+    axis_name,
+    find_conservation,
+    find_periodicity,
+    find_repeats,
+    without_repeats,
+)
+from workflow.types import Array
 
 PERIODIC = "learners.model.network.periodic"
 CONSERVED = "learners.model.conserved"
+REPEATED = "learners.model.repeated"
 OF_PARTS = (
     "A tile, one rank's box or a Patch in transforms.chain is neither periodic nor closed; a Patch "
     "in replay.augment keeps both."
@@ -33,17 +43,43 @@ class DomainReport:
 
 @dataclass(frozen=True)
 class Declarations:
-    """A network's `periodic` and `Supervised.conserved`; None if the model has no such setting."""
+    """A network's `periodic`, and settings of `Supervised`; None if the model has no such one."""
 
     periodic: bool | Sequence[bool] | None = None
     conserved: Sequence[int] | None = None
+    repeated: Sequence[int] | None = None
+    cell_sizes: CellSizes = ()
 
     def compare(self, changes: Sequence[Change], labels: Sequence[str] = ()) -> DomainReport:
         """Judge both settings. `labels` are the `Box.axes`."""
         changes = [change for change in changes if change[0].shape == changes[0][0].shape]
+        if self.repeated:
+            changes = [(self._distinct(a), self._distinct(b)) for a, b in changes]
+        elif report := self._of_repeats([later for _, later in changes]):
+            return report
         axes, channels = self._of_axes(changes, labels), self._of_channels(changes)
         contradictions = {**axes.contradictions, **channels.contradictions}
         return DomainReport(contradictions, [*axes.unused, *channels.unused])
+
+    def _distinct(self, frame: Array) -> Array:
+        return without_repeats(frame, self.repeated or ())
+
+    def _of_repeats(self, frames: Sequence[Array]) -> DomainReport | None:
+        """Report repeated cells that are not declared. They would mislead all other findings."""
+        if self.periodic is None or self.repeated is None:
+            return None
+        counts = [find_repeats(frames, axis) for axis in range(frames[0].ndim - 1)]
+        if not any(counts):
+            return None
+        declared = np.resize(self.periodic, len(counts)).tolist()
+        shown = [bool(wraps or count) for wraps, count in zip(declared, counts, strict=True)]
+        if shown != declared:
+            return DomainReport(unused=[_override(PERIODIC, shown), _override(REPEATED, counts)])
+        warning = (
+            f"{PERIODIC}: the last cells of the samples repeat their first ones. Set "
+            f"{_override(REPEATED, counts)}, so that the network wraps around the others."
+        )
+        return DomainReport({PERIODIC: warning})
 
     def _of_axes(self, changes: Sequence[Change], labels: Sequence[str]) -> DomainReport:
         frames = [later for _, later in changes]
@@ -69,7 +105,7 @@ class Declarations:
             return DomainReport()
         shown = []
         for channel in range(len(changes[0][0])):
-            finding = find_conservation(changes, channel)
+            finding = find_conservation(changes, channel, self.cell_sizes)
             if channel in self.conserved and finding.holds is False:
                 warning = (
                     f"{CONSERVED}: the samples do not keep the integral of channel {channel}: "

@@ -49,7 +49,9 @@ class RolloutMonitor:
 
     def __init__(self, model: object, journal: Journal, history: int) -> None:
         attributes = ModelAttributes(model)
-        self._declarations = Declarations(attributes.periodic, attributes.conserved)
+        self._declarations = Declarations(
+            attributes.periodic, attributes.conserved, attributes.repeated, attributes.cell_sizes
+        )
         self.traits: Callable[[], NetworkTraits] = lambda: attributes.traits
         self._model_inputs = tuple(attributes.inputs or ())
         self._journal = journal

@@ -83,7 +83,7 @@ def test_buckets_over_gloo_give_the_bits_of_the_whole_rule(monkeypatch, rule, re
             np.testing.assert_array_equal(update.numpy(), rule(gradients))
 
 
-def test_the_learners_trim_one_value_less_after_rejecting_a_gradient():
+def test_the_learners_trim_as_many_values_after_rejecting_a_gradient():
     gradients = np.random.default_rng(0).normal(size=(7, 101)).astype(np.float32)
     gradients[2, 50] = np.nan
     inputs = [Contribution(str(i), i, (i % 3,)) for i in range(7)]
@@ -98,7 +98,7 @@ def test_the_learners_trim_one_value_less_after_rejecting_a_gradient():
         step.begin(0, inputs, own)
         return step.finish(StepReport())
 
-    expected = np.sort(np.delete(gradients, 2, axis=0), axis=0)[1:-1].mean(axis=0)
+    expected = np.sort(np.delete(gradients, 2, axis=0), axis=0)[2:-2].mean(axis=0)
     with local_group("gloo", 3) as transports:
         for update in together(reduce, transports):
             np.testing.assert_allclose(update.numpy(), expected, atol=1e-6)

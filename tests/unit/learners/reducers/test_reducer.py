@@ -78,15 +78,16 @@ def test_a_non_finite_offer_is_set_aside_with_its_place():
     assert receipt["used"] == ["a", "c"]
 
 
-@pytest.mark.parametrize(("trim", "broken"), [(1, "a"), (2, "ab")])
-def test_a_rule_need_not_bear_the_liars_that_are_set_aside(trim, broken):
+@pytest.mark.parametrize(("trim", "broken", "kept"), [(1, "a", 0), (2, "ab", 1)])
+def test_a_rule_tolerates_what_the_remaining_gradients_allow(trim, broken, kept):
     names = "abcde"[: 2 * trim + 1]
     values = np.full(D, np.nan)
     offers = [offer(name, values=values if name in broken else None) for name in names]
     receipt, update = reduce(offers, rule=TrimmedMean(trim=trim), expected=names)
     assert set(update.suspects) == set(broken)
-    assert np.array_equal(update.values, mean(np.stack([o.values for o in offers[len(broken) :]])))
-    assert receipt["guarantee"]["liars"] == 0
+    usable = np.stack([one.values for one in offers[len(broken) :]])
+    assert np.array_equal(update.values, np.median(usable, axis=0))
+    assert receipt["guarantee"]["liars"] == kept
 
 
 @pytest.mark.parametrize(
@@ -99,14 +100,14 @@ def test_a_rule_need_not_bear_the_liars_that_are_set_aside(trim, broken):
         lambda faults: NearestNeighbourMixing(max_byzantine=faults, rule=TrimmedMean(trim=faults)),
     ],
 )
-def test_each_rejected_gradient_lowers_the_tolerance_by_one(rule_for):
-    names = "abcdefgh"  # the others would also suffice for the configured tolerance
+def test_a_rejected_gradient_does_not_lower_the_tolerance(rule_for):
+    names = "abcdefgh"  # the others suffice for the configured tolerance
     offers = [offer("a", values=np.full(50, np.nan)), *(offer(name, d=50) for name in names[1:])]
     usable = np.stack([one.values for one in offers[1:]])
     reducer = Reducer(rule=rule_for(2), quorum=1)
     receipt, update = reducer.reduce(4, offers, names)
-    np.testing.assert_allclose(update.values, rule_for(1)(usable), atol=1e-6)
-    assert not np.allclose(update.values, rule_for(2)(usable), atol=1e-3)
+    np.testing.assert_allclose(update.values, rule_for(2)(usable), atol=1e-6)
+    assert not np.allclose(update.values, rule_for(1)(usable), atol=1e-3)
 
     gram = gram_matrix([*usable, update.values])
     observed = reducer.observe(5, names[1:], gram, rejected=1)["guarantee"]
