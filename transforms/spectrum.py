@@ -112,6 +112,11 @@ class LogSpectrum:
         spectrum = np.log(self.scale * total[: self.end_frequency] + self.floor).astype(np.float32)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: spectrum})
 
+    def intensity(self, spectrum: Array, stored_si: float = 1.0) -> Float64:
+        """Return |A|^2 in SI units from a result of this stage, given the stream's `unitSI`."""
+        squares = (np.exp(spectrum.astype(np.float64)) - self.floor).clip(0) / self.scale
+        return np.asarray(squares * (self.unit_si or stored_si))
+
     def _conversion(self, frame: Frame, path: str) -> float:
         if self.unit_si is None:
             return 1.0

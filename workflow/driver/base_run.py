@@ -41,8 +41,9 @@ from workflow.driver.source.departure import Departure
 from workflow.driver.source.source_restarts import SourceSupervisor
 from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.contracts import cloud_columns
+from workflow.ingest.contracts import cloud_columns, spectrum_units
 from workflow.ingest.local.trained_chain import may_augment, sample_spacing
+from workflow.monitor.inversion_preview import SpectrumUnits
 from workflow.monitor.memory import MemorySampler
 from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
@@ -355,6 +356,7 @@ class BaseRun(ABC):
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
         self.validator.previews.columns = self._cloud_columns
+        self.validator.previews.spectrum_units = self._spectrum_units
         self.validator.rollouts.spacing = self._sample_spacing
         self.validator.rollouts.extremes = self._extremes
         self.validator.rollouts.channels = self._channels
@@ -378,6 +380,9 @@ class BaseRun(ABC):
         target = ModelAttributes(self.plan.model).target
         contract = self.ingest.in_flight.contract()
         return CellWeights.declared(contract, chain, target, placed=not may_augment(chain))
+
+    def _spectrum_units(self) -> SpectrumUnits:
+        return spectrum_units(self.ingest.in_flight.contract(), self.plan.chain)
 
     def _cloud_columns(self) -> CloudColumns:
         cloud = ModelAttributes(self.plan.model).cloud

@@ -6,11 +6,12 @@ import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
 
+from transforms.spectrum import LogSpectrum
 from workflow.abilities import transform_abilities as abilities
 from workflow.abilities.transform_abilities import (
     AdoptsUnit,
@@ -32,6 +33,7 @@ from workflow.contract.cloud_columns import CloudColumns
 from workflow.contract.comparison import is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
+from workflow.monitor.inversion_preview import SpectrumUnits
 from workflow.protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.types import Frame, Unit
@@ -40,6 +42,8 @@ log = logging.getLogger(__name__)
 
 DIRECTIONS = [f"{DETECTOR_DIRECTION}/{axis}" for axis in AXES]
 FREQUENCIES = f"{DETECTOR_FREQUENCY}/omega"
+
+ACTION_TEXT = "m^2 kg s^-1"
 
 
 class FrameDescriber:
@@ -133,6 +137,19 @@ def cloud_columns(source: DataContract, chain: Sequence[Transform], cloud: str) 
         return CloudColumns()
     meaning = makers[-1].describe_arrays(source).get(cloud)
     return CloudColumns(meaning.channels if meaning else ())
+
+
+def spectrum_units(source: DataContract, chain: Sequence[Transform]) -> SpectrumUnits:
+    """Return the frequencies of a chain's spectra, and their intensities if these share a unit."""
+    intensities, units = {}, set()
+    for stage in (stage for stage in chain if isinstance(stage, LogSpectrum)):
+        for quantity in (source.components[path] for path in source.components_of(stage.record)):
+            intensities[stage.name] = partial(stage.intensity, stored_si=quantity.scale or 1.0)
+            units.add(quantity.unit)
+    if len(units) != 1:
+        return SpectrumUnits(source.frequencies)
+    unit = units.pop()
+    return SpectrumUnits(source.frequencies, intensities, "J s" if unit == ACTION_TEXT else unit)
 
 
 def with_known_units(chain: Sequence[Transform], model: DataContract) -> list[Transform]:

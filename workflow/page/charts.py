@@ -52,7 +52,6 @@ class ChartInfo:
     log: bool = False  # always logarithmic; for losses, see `spans_decades`
     counts: bool = False  # whole numbers, which hold until the next point
     definition: str = ""  # of a term in the title; always visible, unlike `meaning`
-    omitted: bool = False  # `nothing` says why the run cannot provide this chart
 
 
 class Chart:

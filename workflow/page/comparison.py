@@ -21,7 +21,7 @@ from workflow.page.run_folders import runs_in
 from workflow.page.run_table import RunTable
 from workflow.state.liveness import WithJob, without_job
 
-OVERLAID = ("learning/", "rollout/", "callbacks/number ")  # charts that are compared
+OVERLAID = ("learning/", "rollout/error", "callbacks/number ")  # charts that are compared
 SELECTED = 5  # runs that are overlaid at first
 SEARCH_S = 5.0  # between two looks for the new runs of a sweep
 TABLE_TIMEOUT_S = 0.5  # after this long, the remaining rows are left to the next request
@@ -139,7 +139,7 @@ class RunComparison:
         decades = spans_decades(query["name"], curves)
         captions = {run: chart["caption"] for run, chart in charts.items() if chart.get("caption")}
         caption = "; ".join(f"{self._table.names[run]}: {text}" for run, text in captions.items())
-        if len(charts) > 1 and captions and query["name"].startswith("learning/"):
+        if len(charts) > 1 and captions and query["name"] == "learning/total":
             caption = "the validation set or its units changed during training"
         interruptions = sorted(
             (step, f"{self._table.names[run]}: {words}")

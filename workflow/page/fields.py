@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from workflow.monitor.field_previews import MAX_POINTS, PANELS
 from workflow.monitor.run_stats import sanitise, step_of
-from workflow.page.charts import Chart, ChartInfo, ImageChart, ProfileChart, parse_image
+from workflow.page.charts import Chart, ChartInfo, ImageChart, JsonObject, ProfileChart, parse_image
 from workflow.state.journal import Event, as_int, number
 
 MAX_CHARTS = 36
@@ -37,6 +37,14 @@ def add_field(charts: dict[str, Chart], event: Event) -> Iterator[str]:
     yield from add(charts, event, name, step, captions)
 
 
+def shared_scale(images: Sequence[JsonObject]) -> list[float]:
+    """Return a colour scale for all of them, which is centred on zero if the first spans that."""
+    low, high = min(image["low"] for image in images), max(image["high"] for image in images)
+    centre = 0.0 if images[0]["low"] < 0 < images[0]["high"] else (low + high) / 2
+    half = max(high - centre, centre - low) or 1.0
+    return [centre - half, centre + half]
+
+
 def _add_images(
     charts: dict[str, Chart], event: Event, name: str, step: int, captions: dict[str, str]
 ) -> Iterator[str]:
@@ -44,14 +52,13 @@ def _add_images(
     images = [image for image in map(parse_image, given) if image is not None]
     if len(images) != len(PANELS):
         return
-    low, high = min(i["low"] for i in images[:2]), max(i["high"] for i in images[:2])
-    centre = 0.0 if images[0]["low"] < 0 < images[0]["high"] else (low + high) / 2
-    half = max(high - centre, centre - low) or 1.0
+    low, high = shared_scale(images[:2])
+    half = (high - low) / 2
     for panel, image in zip(PANELS, images, strict=True):
-        about, middle = _info(name, panel), 0.0 if panel == "error" else centre
+        about = _info(name, panel)
         chart = charts.setdefault(about.name, ImageChart(about))
         if isinstance(chart, ImageChart):
-            scale = [middle - half, middle + half]
+            scale = [-half, half] if panel == "error" else [low, high]
             chart.put(step, {**image, "what": captions[panel], "panel": panel, "scale": scale})
             yield about.name
 

@@ -34,7 +34,10 @@ PARTICLES = ChartInfo(
 def add_inversion(charts: dict[str, Chart], event: Event) -> Iterator[str]:
     """Replace both charts, and yield their names."""
     particles = replace(PARTICLES, x=sanitise(event.get("column"), 60))
-    for chart, key in ((ProfileChart(SPECTRA), "spectra"), (ScatterChart(particles), "shares")):
+    spectra = replace(SPECTRA, x=sanitise(event.get("x", SPECTRA.x), 60))
+    if "unit" in event:
+        spectra = replace(spectra, unit=sanitise(event["unit"], 60), log=True)
+    for chart, key in ((ProfileChart(spectra), "spectra"), (ScatterChart(particles), "shares")):
         curves = event.get(key)
         if not isinstance(curves, dict):
             continue

@@ -14,6 +14,13 @@ ABOUT = (
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
+        name="learning/over baseline", title="Error over the best baseline's", x="step",
+        unit="below 1 is better", meaning="The model's validation error over that of the best "
+        "trivial model, on the same samples. Unlike the loss, it stays comparable when the "
+        "validation samples get harder.",
+        nothing="No validation results yet.",
+    ),
+    ChartInfo(
         name="learning/learning rate", title="Learning rate", unit="", x="step",
         meaning="The optimizer's learning rate, after any schedule.",
         nothing="No training step was taken yet.",
@@ -196,14 +203,14 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "plasma": ("physics", "Diagnostics of the outputs previewed by a transform actor."),
     "samples": ("replay", "Training examples made from the outputs."),
     "training": ("learners", "An update is skipped when too few gradients arrive in time."),
-    "loss": ("learning", "Mean over the learners at the first and latest step."),
-    "validation loss": ("learning", "The earliest known and the latest validation loss."),
+    "loss": ("scores", "Mean over the learners at the first and latest step."),
+    "validation loss": ("scores", "The earliest known and the latest validation loss."),
     "baselines": (
-        "learning",
+        "scores",
         "Validation metrics beside those of trivial models. Lower is better.",
     ),
-    "rollouts": ("learning", "The model is fed its own output, from held-out states."),
-    "remedy": ("learning", "The change that is most likely to improve the model."),
+    "rollouts": ("scores", "The model is fed its own output, from held-out states."),
+    "remedy": ("scores", "The change that is most likely to improve the model."),
     "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
     "learners": ("learners", "Learners that are currently active."),
@@ -215,7 +222,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "bottleneck": ("run", "The stage that limits the run, and how the training time was spent."),
     "simulation": ("run", "Whether the simulation has had to wait for this run."),
     "checkpoint": ("run", "`billow run --resume` continues from this checkpoint."),
-    "best checkpoint": ("learning", "`billow evaluate` and `billow export` use these weights."),
+    "best checkpoint": ("scores", "`billow evaluate` and `billow export` use these weights."),
     "remaining": ("run", "Extrapolated from the speed of the last two minutes."),
     "summary": ("run", "The first loss is measured with the untrained weights."),
     "divergence": ("run", "The final validation loss is non-finite, or over 100 times the first."),

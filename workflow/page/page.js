@@ -4,8 +4,12 @@
 const byId = (id) => document.getElementById(id);
 const HEIGHT = 185;
 const LOSS = "learning/total";
-const LOSS_HEIGHT = 320;
-const SECTIONS = { "physics/truth": "phase", "physics/model": "phase" }; // where the name does not say
+const RATIO = "learning/over baseline";
+const TOP_HEIGHT = 150; // of the charts on the first screen
+const SECTIONS = { // where the name does not say
+  "physics/truth": "phase", "physics/model": "phase", [LOSS]: "learning", [RATIO]: "learning", "learning/new outputs": "learning",
+};
+const PLAYED = /^rollout\/(truth|prediction)$/;
 const FAINT = "66"; // opacity of the training losses in a comparison, in hexadecimal
 const DASHES = [[7, 4], [2, 3], [9, 3, 2, 3], [14, 4]]; // of the baselines in a comparison
 const FONT = "12px system-ui, sans-serif";
@@ -15,7 +19,7 @@ const LABEL = 20; // least pixels between the labels of a logarithmic axis
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
 const X_LABELS = { step: "training step", elapsed: "elapsed time [s]", samples: "samples drawn", age: "age [iterations]", horizon: "horizon [model steps]" };
-const LOGARITHMIC = /^(learning|forgetting|rollout|callbacks)\/|^ensemble\/error |^reducer\/norms$/;
+const LOGARITHMIC = /^(learning|forgetting|callbacks)\/|^rollout\/error$|^ensemble\/error |^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
@@ -112,7 +116,9 @@ async function turn() {
       since = news.events;
     }
     for (const [name, changed] of Object.entries(news.charts)) {
-      if (!drawn.has(name)) drawn.set(name, frame(name, changed));
+      if (drawn.has(name)) continue;
+      drawn.set(name, frame(name, changed));
+      if (name === "inversion/spectra" && drawn.has("physics/density")) leadWithPlasma();
     }
     hideEmptySections(); // before the charts measure their width
     await Promise.all(Object.entries(news.charts).map(([name, changed]) => update(name, changed)));
@@ -150,8 +156,9 @@ function show(news) {
   inapplicable = news.hidden;
   reopen = news.command;
   byId("back").hidden = only === null;
-  setText(byId("remaining"), news.remaining && `${news.remaining} remaining`);
-  byId("why").textContent = news.progress || news.why;
+  showProgress(news);
+  showFlow(news.flow);
+  byId("why").textContent = news.progress || (["running", "ended"].includes(shown) ? "" : news.why);
   byId("folder").textContent = `Run folder: ${news.folder}`;
   if (news.times[0] !== null) times = [news.times[0], Math.max(news.times[1], news.times[0] + 1)];
   for (const list of document.querySelectorAll("main dl")) {
@@ -271,7 +278,8 @@ function frame(name, changed) {
   parts.meaning.id = `about-${drawn.size}`;
   figure.setAttribute("aria-describedby", parts.meaning.id);
   figure.append(caption, parts.meaning, parts.plot, parts.definition);
-  document.querySelector(`#${SECTIONS[name] ?? name.split("/")[0]} > .charts`).append(figure);
+  figure.dataset.name = name;
+  document.querySelector(`#${SECTIONS[name] ?? name.split("/")[0].replace("learning", "scores")} > .charts`).append(figure);
   const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "" };
   for (const [kind, write, what] of [["PNG", asPicture, "as displayed"], ["CSV", asTable, "all stored points"]]) {
     const button = make("button", kind);
@@ -292,7 +300,8 @@ async function update(name, changed) {
   if (chart.asked && !chart.figure.hidden && chart.figure.closest("details:not([open])")) return;
   const range = ranges[chart.x];
   const wanted = { name, width, x: byId("axis").value, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
-  if (range) Object.assign(wanted, { from: range[0], to: range[1] });
+  if (PLAYED.test(name)) Object.assign(wanted, horizon() === null ? {} : { to: horizon() });
+  else if (range) Object.assign(wanted, { from: range[0], to: range[1] });
   const asked = JSON.stringify([wanted, slots, byId("scale").value, byId("magnify").checked, colour("--ink")]);
   if (chart.changed === changed && chart.asked === asked) {
     if (chart.x === "time" && !range && chart.uplot) chart.uplot.setScale("x", { min: times[0], max: times[1] });
@@ -313,10 +322,10 @@ function draw(chart, payload, width) {
   chart.x = payload.x;
   if (odd) payload.nothing = "No value so far was a finite number.";
   Object.assign(chart, { best: payload.best, interruptions: payload.interruptions ?? [], changes: payload.changes ?? [], bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
-  chart.constant = payload.constant && chart.name !== LOSS ? constantInWords(payload) : "";
+  chart.constant = payload.constant && ![LOSS, RATIO].includes(chart.name) ? constantInWords(payload) : "";
   chart.figure.hidden = Boolean(chart.constant) || !(points || odd || payload.picture || payload.png || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(payload.picture));
-  chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
+  if (payload.frames) showFrames(payload.frames);
   chart.figure.dataset.points = payload.picture ? payload.picture.pixels[0] * payload.picture.pixels[1] : points;
   chart.figure.dataset.scale = log ? "log" : "linear";
   chart.title.textContent = payload.title;
@@ -330,8 +339,8 @@ function draw(chart, payload, width) {
   chart.figure.setAttribute("aria-label", inWords(payload));
   if (payload.picture) {
     const { at, what, unit } = payload.picture;
-    chart.note.textContent = (unit && `[${unit}] `) + [what, `${payload.x} ${at}`].filter(Boolean).join(", ");
-    return chart.plot.replaceChildren(paint(payload, width));
+    chart.note.textContent = (unit && `[${unit}] `) + [what, !(payload.frames?.length > 1) && `${payload.x} ${at}`].filter(Boolean).join(", ");
+    return chart.plot.replaceChildren(paint(payload, width, chart.figure.closest("#rollout, #inversion") ? TOP_TALL : TALL));
   }
   if (!points || chart.constant) {
     chart.uplot?.destroy();
@@ -377,13 +386,18 @@ function inWords(payload) {
 
 // Return the width of the labels on an x axis that ends at `last`.
 function tickWidth(x, last) {
-  return widest([x === "time" ? clock(times[1]) : String(Math.round(last ?? 0))]);
+  return widest([x === "time" ? clock(times[1]) : x.includes("[") ? short(last ?? 0) : String(Math.round(last ?? 0))]);
 }
 
 // Return the powers of ten around the values of a logarithmic axis.
 function decades(_, low, high) {
   const from = Math.max(-307, Math.floor(Math.log10(low ?? 1)));
   return [from, Math.min(308, Math.max(from + 1, Math.ceil(Math.log10(high ?? 1))))].map((power) => Number(`1e${power}`));
+}
+
+// Let a range include 1, where the model equals its baseline.
+function aroundOne(range) {
+  return (plot, low, high) => range(plot, Math.min(1, low ?? 1), Math.max(1, high ?? 1));
 }
 
 // Return the ticks of a logarithmic axis. With uPlot's own, values such as 1e-30 leave the page empty.
@@ -428,23 +442,25 @@ function options(chart, payload, width, log) {
     if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
     if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });
     if (curve.line && !payload.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
-    if (marks) Object.assign(line, { paths: () => null, points: { show: true, space: 0, size: 8, fill: stroke } });
+    if (marks && curve.name === "truth") Object.assign(line, { paths: uPlot.paths.bars({ size: [1, 60] }), width: 0, fill: stroke + FAINT, points: { show: false } });
+    else if (marks) Object.assign(line, { paths: () => null, points: { show: true, space: 0, size: payload.curves[0].name === "truth" ? 5 : 8, fill: stroke } });
     else if (payload.bars) Object.assign(line, { paths: uPlot.paths.bars(beside(place, payload.curves.length)), fill: stroke, points: { show: false } });
     else line.points = lanes ? { show: false } : { fill: colour("--panel"), show: curve.x.length === 1 || undefined };
     return line;
   });
   return {
     width,
-    height: lanes ? 66 + LANE * Math.max(2, lanes.length) : chart.name === LOSS ? LOSS_HEIGHT : HEIGHT,
+    height: lanes ? 66 + LANE * Math.max(2, lanes.length) : chart.figure.closest("#learning") && !comparing ? TOP_HEIGHT : HEIGHT,
     padding: [null, margin, null, null],
     legend: { show: !lanes, markers: { fill: (_, i) => i ? legendKey(series[i - 1]) : null } },
     cursor: { sync: { key: payload.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
     scales: {
       x: { time: payload.x === "time", range: (_, low, high) => payload.bars || payload.scatter ? beyond(payload, low, high) : span(payload.x, ...withMarks(chart, low, high)) },
-      y: lanes ? { range: [-0.6, lanes.length - 0.4] } : payload.bars || payload.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: decades } : {},
+      y: lanes ? { range: [-0.6, lanes.length - 0.4] } : payload.bars || payload.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: chart.name === RATIO ? aroundOne(decades) : decades }
+        : chart.name === RATIO ? { range: (_, __, high) => [0, 1.05 * Math.max(1, high)] } : payload.range ? { range: payload.range } : {},
     },
     axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
-      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter ? distinct(splits) : splits.map((at) => payload.x === "time"
+      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter || payload.x.includes("[") ? distinct(splits) : splits.map((at) => payload.x === "time"
       ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : ""), ...(payload.x === "time" && { splits: timeTicks }) }, { ...axis, ...upright }],
     series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {
@@ -476,6 +492,10 @@ function drawMarks(plot, chart) {
   pen.save();
   pen.scale(devicePixelRatio, devicePixelRatio);
   Object.assign(pen, { font: FONT, textAlign: "left", textBaseline: "top" });
+  if (chart.name === RATIO) {
+    pen.fillStyle = colour("--ink");
+    pen.fillRect(left, top + plot.valToPos(1, "y"), width, 1);
+  }
   pen.fillStyle = colour("--warn");
   for (const [step] of chart.changes) { // short ticks, because there can be one at each validation
     if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
@@ -547,4 +567,5 @@ document.addEventListener("visibilitychange", () => { if (!document.hidden) turn
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", turn);
 byId("filter").addEventListener("input", () => showRuns(shownRuns));
 setUpSections();
+setUpPlayer();
 turn();

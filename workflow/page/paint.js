@@ -6,6 +6,7 @@ const DIVERGING = [[20, 70, 160], [110, 165, 215], [245, 245, 245], [230, 140, 1
 const BLANK = 255; // in an image with gaps, the level of a pixel without a value
 const THIN = 60; // a narrower image is stretched to this many pixels
 const TALL = 340; // greatest height of an image in pixels
+const TOP_TALL = 170; // the same on the first screen
 const MARGINS = 44; // pixels above and below it
 
 function tint(stops, share) {
@@ -24,10 +25,11 @@ function limits({ low, high, scale, panel }) {
 function colours(picture, first, last) {
   const [low, high] = limits(picture);
   const most = Math.max(-low, high);
+  const power = picture.unit === "% of particles" ? 0.35 : 1; // cold beams would hide all else
   return Array.from({ length: 256 }, (_, i) => {
     const value = first + (last - first) * i / 255;
     if (picture.scale) return tint(DIVERGING, (value - low) / (high - low) || 0);
-    return low < 0 && high > 0 ? tint(DIVERGING, (value + most) / (2 * most)) : tint(SEQUENTIAL, i / 255);
+    return low < 0 && high > 0 ? tint(DIVERGING, (value + most) / (2 * most)) : tint(SEQUENTIAL, (i / 255) ** power);
   });
 }
 
@@ -45,14 +47,14 @@ function bitmap(picture, table) {
   return canvas;
 }
 
-function paint(payload, width) {
+function paint(payload, width, tallest) {
   const { picture } = payload;
   const [across, from, to] = picture.x;
   const [up, bottom, top] = picture.y;
   const [least, most] = limits(picture);
   const [xs, ys, levels] = [[from, to], [bottom, top], [least, most]].map((ends) => distinct(ends));
   const left = widest(ys) + 26;
-  const room = { left, top: 8, wide: width - left - widest(levels) - 34, high: TALL };
+  const room = { left, top: 8, wide: width - left - widest(levels) - 34, high: tallest };
   const cells = across.includes("cells");
   const scale = Math.min(room.wide / (to - from), room.high / (top - bottom));
   const wide = cells ? Math.max(THIN, scale * (to - from)) : Math.min(room.wide, 1.4 * room.high);

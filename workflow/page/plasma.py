@@ -56,8 +56,7 @@ def note_missing(charts: Charts, event: Event) -> Iterator[str]:
     """Set a chart's placeholder to the reason it is unavailable, and yield its name."""
     chart = charts.get(f"physics/{event.get('value')}")
     if chart is not None:
-        why = f"{sanitise(event.get('why', '?'))}."
-        chart.about = replace(chart.about, nothing=why, omitted=True)
+        chart.about = replace(chart.about, nothing=f"{sanitise(event.get('why', '?'))}.")
         yield chart.about.name
 
 

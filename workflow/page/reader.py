@@ -17,7 +17,7 @@ from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader,
 from workflow.monitor.snapshots import SectionFormat
 from workflow.monitor.step_loss import TrainingScale
 from workflow.monitor.terminal import LiveView
-from workflow.page import axes, callbacks, charts, plasma
+from workflow.page import axes, callbacks, charts, film, flow, plasma, standing
 from workflow.page.charts import WIDEST, JsonObject
 from workflow.page.config_keys import read_keys
 from workflow.page.state import PageState
@@ -49,6 +49,9 @@ CHARTS_FORMAT = SectionFormat(
         TrainingScale,
         charts.StepMeans,
         charts.TimelineChart,
+        film.FilmChart,
+        flow.Flow,
+        standing.Standing,
         liveness.HeartbeatRecord,
         liveness.LivenessMonitor,
         plasma.ReplayAges,
@@ -209,6 +212,8 @@ class PageReader:
             "events": 0,
             "charts": versions,
             "words": {},
+            "flow": [],
+            "headline": {"steps": 0, "rate": "", "verdict": "", "tone": ""},
             "reasons": [],
             "notes": [],
             "ledger": {"made": 0, "parts": [], "closed": None},

@@ -2,7 +2,9 @@
 // The navigation bar, the folded sections and the list of problems. Depends on page.js.
 
 const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
-const UNFOLDED = ["fields", "inversion", "phase", "ensemble", "physics"]; // at first
+const UNFOLDED = ["inversion", "rollout", "fields", "phase"]; // at first: what the model has learned
+const UNLINKED = ["flow", "learning"]; // they are on the first screen
+const isFirstVisit = !history.state;
 const links = new Map(); // section -> its link in the navigation bar
 
 // The sections that the user has unfolded stay so when the page reloads, as it does on a resume.
@@ -31,10 +33,17 @@ function hideEmptySections() {
     const constants = [...drawn.values()].filter((chart) => chart.constant && section.contains(chart.figure));
     const line = section.querySelector(".constants");
     if (line) setText(line, constants.map((chart) => chart.constant).join("\n"));
-    const filled = constants.length || section.querySelector("figure:not([hidden]), td, #alerts li, #diagnosis > p:not(:empty)");
-    link.hidden = section.hidden = inapplicable.includes(section.id) || !(filled || (!comparing && ALWAYS.includes(section.id)));
+    const filled = constants.length || section.querySelector("figure:not([hidden]), td, #alerts li, #flow li, #scores dt, #diagnosis > p:not(:empty)");
+    section.hidden = inapplicable.includes(section.id) || !(filled || (!comparing && ALWAYS.includes(section.id)));
+    link.hidden = section.hidden || UNLINKED.includes(section.id);
   }
-  setText(byId("omitted"), [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" "));
+}
+
+// An inversion leads with the plasma whose particles it infers, and not with their phase space.
+function leadWithPlasma() {
+  const density = drawn.get("physics/density").figure;
+  document.querySelector("#inversion > .charts").prepend(density);
+  if (isFirstVisit) byId("phase").open = false;
 }
 
 function showProblems(problems) {

@@ -42,6 +42,7 @@ FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/page.css": ("page.css", "text/css; charset=utf-8"),
     "/page.js": ("page.js", "text/javascript; charset=utf-8"),
+    "/overview.js": ("overview.js", "text/javascript; charset=utf-8"),
     "/paint.js": ("paint.js", "text/javascript; charset=utf-8"),
     "/runs.js": ("runs.js", "text/javascript; charset=utf-8"),
     "/sections.js": ("sections.js", "text/javascript; charset=utf-8"),

@@ -1,8 +1,8 @@
 """Serve a live run's page from a low-priority subprocess, isolated from the run.
 
 The run opens the socket, so the URL is known immediately. The subprocess reads nothing until a
-browser connects or the journal grows long, and exits once the run has ended and no viewers remain.
-For a long run without a page, it only keeps the snapshots current.
+browser connects or the journal grows long, and exits ten minutes after the run, or when its last
+viewer has left. For a long run without a page, it only keeps the snapshots current.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 URL = "page.url"  # exists in the run folder while the page is served
 LOG = "logs/page.log"
 VIEWER_TIMEOUT_S = 90.0  # background tabs poll once a minute
+AFTER_RUN_S = 600.0  # for which the address works without a viewer
 NO_PAGE = -1  # in place of a socket
 
 
@@ -86,10 +87,13 @@ def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
 
 
 def serve(listening: socket.socket, folder: Path, run: int) -> None:
-    """Serve until the parent process `run` has exited and no viewers remain."""
+    """Serve until the parent process `run` has long exited, and no viewers remain."""
     with PageServer(listening, folder, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        while os.getppid() == run or _has_viewers(server):
+        while os.getppid() == run:
+            time.sleep(1.0)
+        until = time.monotonic() + AFTER_RUN_S
+        while folder.exists() and (time.monotonic() < until or _has_viewers(server)):
             time.sleep(1.0)
         server.shutdown()
         server.reader.finish()

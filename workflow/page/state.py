@@ -5,19 +5,20 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from workflow.diagnosis.report import stored_diagnosis
-from workflow.errors import DataError
+from workflow.errors import ConfigError, DataError
 from workflow.monitor.overview import FAULTS, RunOverview
 from workflow.monitor.problems import list_problems
 from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, intended_outcome, outcome_counts
-from workflow.page import callbacks, fields, inversion, members, plasma
+from workflow.page import callbacks, fields, film, inversion, members, plasma
 from workflow.page.axes import StepProgress
 from workflow.page.charts import (
     Chart,
@@ -32,6 +33,8 @@ from workflow.page.charts import (
     degrees,
     losses,
 )
+from workflow.page.config_keys import read_keys
+from workflow.page.flow import Flow, format_rate
 from workflow.page.labels import (
     ABOUT,
     MEANINGS,
@@ -40,13 +43,14 @@ from workflow.page.labels import (
     loss_chart_info,
     new_outputs_chart_info,
 )
+from workflow.page.standing import Standing, error_ratio
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import RESUME, Event, as_int, number
 from workflow.state.liveness import WithJob, read_summary, without_job
 from workflow.utils.commands import billow_command
 from workflow.utils.credentials import hide_in_yaml
 
-CHARTS = 46  # no chart for a further loss term is added beyond this many
+CHARTS = 47  # no chart for a further loss term is added beyond this many
 CONFIG_BYTES = 2**16  # shown
 INCIDENTS = 50  # recent ones to list
 MEMBERS = 50  # unfinished ensemble members to list
@@ -99,6 +103,9 @@ class PageState:
         self._received = 0
         self._member_of: dict[str, str] = {}  # the members of the validation windows
         self._resumes: list[tuple[float, str]] = []
+        self._flow = Flow()
+        self._standing = Standing()
+        self._rule = ""  # of the reducer, once the config was read
         self._most_learners = 0  # at the same time
         self._gone: set[str] = set()  # lost actors that have not rejoined
         self._faults: Counter[tuple[str, str]] = Counter()  # learner faults detected by voting
@@ -116,6 +123,7 @@ class PageState:
         elif name == "reduce/update":
             for who, why in islice(suspects.items(), earlier_suspects, None):
                 self._note(t, "verdicts", f"{who} is suspected: {why}")
+        self._flow.take(event, self.overview.tally)
         if name in _TAKE:
             _TAKE[name](self, event, t)
         if name in FAULTS or name == RESUME:
@@ -154,11 +162,23 @@ class PageState:
         state = with_job(self.folder, self._view.state(now))
         tally = self.overview.tally
         words: dict[str, list[list[str]]] = {}
+        is_learning = self._standing.is_learning(over=state.over)
         for label, text in self._view.rows(state):
+            if is_learning:
+                text = text.replace("LOSES to", "still trails")
             panel, meaning = MEANINGS.get(label, ("run", ""))
             words.setdefault(panel, []).append([label, text, meaning])
         summary = read_summary(self.folder) if state.over else None
+        flow = self._flow.parts(tally, self._reducer_rule(), over=state.over)
+        verdict, rate = self._standing.verdict(tally, over=state.over), self._flow.steps_per_s
         return {
+            "headline": {
+                "steps": tally.steps,
+                "rate": format_rate(rate) if rate else "",
+                "verdict": verdict.text,
+                "tone": verdict.tone,
+            },
+            "flow": flow,
             "events": self.events,
             "name": self.name,
             "title": sanitise(self.folder.name, 255),
@@ -171,7 +191,7 @@ class PageState:
             "over": state.over,
             "words": words,
             "problems": list_problems(self.overview, state, summary, self.folder),
-            "alerts": self._alerts(summary),
+            "alerts": self._alerts(summary, is_learning=is_learning),
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
             "ledger": self._final_ledger(summary) if summary else self._provisional_ledger(),
@@ -188,17 +208,25 @@ class PageState:
 
     # ------------------------------------------------------------ parts of the news
 
-    def _alerts(self, summary: dict[str, Any] | None) -> list[str]:
+    def _alerts(self, summary: dict[str, Any] | None, *, is_learning: bool) -> list[str]:
         """Return the labels of the rows that report a problem."""
         tally = self.overview.tally
         verdict = tally.rollout_verdict()
         problems = {
-            "rollouts": verdict is not None and verdict.fails,
-            "baselines": any(tally.beaten.values()),
+            "rollouts": verdict is not None and verdict.fails and not is_learning,
+            "baselines": any(tally.beaten.values()) and not is_learning,
             "weights": tally.digests.differ is not None,
             "divergence": bool(describe_divergence(summary)),
         }
         return [label for label, found in problems.items() if found]
+
+    def _reducer_rule(self) -> str:
+        if not self._rule:
+            with suppress(ConfigError):
+                keys = read_keys(self.folder / "config.yaml")
+                rule = keys.get("reducer.rule.use") or keys.get("reducer.rule", "mean")
+                self._rule = sanitise(rule.rpartition(":")[2], 40)
+        return self._rule
 
     def _provisional_ledger(self) -> JsonObject:
         """Return a provisional ledger of the boxes produced so far."""
@@ -392,15 +420,14 @@ class PageState:
 
     def _held_out_loss(self, event: Event, t: float) -> None:
         step = step_of(event)
-        note = self.overview.validation_note()
         factors = numbers(event.get("training_factors"))
         for term, value in losses(event).items() if step is not None else ():
             self._add_loss(term, "held out", step or 0, value)
             if chart := self.charts.get(f"learning/{term}"):
-                chart.caption = note
                 is_step = term in ("first_step", "last_step")  # they are totals
                 chart.training_scale.add(step, factors.get("total" if is_step else term))
         self.charts["learning/total"].changes = [*self.overview.changes]
+        self.charts["learning/total"].caption = self.overview.validation_note()
 
     def _learning_rate(self, event: Event, t: float) -> None:
         if (step := step_of(event)) is not None:
@@ -411,7 +438,10 @@ class PageState:
         if step is None or metric not in self.overview.tally.baselines:
             return
         about = baseline_chart_info(metric)
-        self.charts.setdefault(about.name, Chart(about)).caption = self.overview.validation_note()
+        self.charts.setdefault(about.name, Chart(about))
+        self._standing.add(step, event)
+        if found := error_ratio(event):
+            self._add("learning/over baseline", metric, step, found[0])
         self._add(about.name, "model", step, number(event.get("value")))
         for name, value in numbers(event.get("baselines")).items():
             self._add(about.name, f"{name} (baseline)", step, value)
@@ -453,6 +483,9 @@ class PageState:
 
     def _field(self, event: Event, t: float) -> None:
         self._changed(fields.add_field(self.charts, event))
+
+    def _film(self, event: Event, t: float) -> None:
+        self._changed(film.add_film(self.charts, event))
 
     def _inversion(self, event: Event, t: float) -> None:
         self._changed(inversion.add_inversion(self.charts, event))
@@ -586,6 +619,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/gpu": PageState._gpu,
     "learner/lr": PageState._learning_rate,
     "learner/field": PageState._field,
+    "learner/rollout_film": PageState._film,
     "learner/inversion": PageState._inversion,
     "validation/baselines": PageState._baselines,
     "validation/members": PageState._member_errors,

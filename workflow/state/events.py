@@ -48,7 +48,9 @@ EVENTS = {
     "learner/losses": "The `learners` of a step with their `parts`, `terms` and `busy_s`, if more "
     "than 16 take the collective mean and the step had no fault.",
     "learner/lr": "The learning rate.",
-    "learner/inversion": "A held-out sample's `spectra`, and its true and drawn `shares` by bin.",
+    "learner/rollout_film": "Truth and prediction in the `frames` of one rollout; `version` 1.",
+    "learner/inversion": "A held-out sample's `spectra`, and its true and drawn `shares` by bin. "
+    "`version` 2 adds the `x` axis and the `unit` of the spectra.",
     "learner/picture": "A preview of true or modelled particles.",
     "learner/rewound": "No learner had the newest weights, so training returns to saved ones.",
     "link/down": "A link has failed. It has the fields of `link/up`, and `resent_bytes`.",

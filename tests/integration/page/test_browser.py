@@ -108,16 +108,32 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         open_unfolded(tab, url)
         tab.wait_for_selector("#run canvas, #run .constants:not(:empty)")
         tab.wait_for_selector("#physics", state="hidden")
-        assert "beats persistence for" in tab.inner_text("#learning")
-        tab.locator("#learning .constants", has_text="Learning rate: 0.03").wait_for()
+        assert "beats persistence for" in tab.inner_text("#scores")
+        tab.locator("#scores .constants", has_text="Learning rate: 0.03").wait_for()
         assert tab.locator("figure:visible", has_text="Learning rate").count() == 0
         assert tab.locator("figure h3").first.inner_text() == "Loss"
         points = 2 * np.isfinite(np.array(rollout["model"], float)).sum()
         tab.locator(f"#rollout figure[data-points='{points}']", has_text="persistence").wait_for()
-        assert f"step {run.summary['best']['step']}, validation" in tab.inner_text("#learning dl")
+        assert f"step {run.summary['best']['step']}, validation" in tab.inner_text("#scores dl")
         assert f"{RECORD}: truth" in tab.inner_text("#fields")
         assert tab.locator("img, #reducer:visible").count() == 0
         assert "torch.nn:Conv2d" in tab.inner_text("#config")
+
+        tab.evaluate("history.replaceState(null, '')")
+        tab.reload()
+        first_screen = ["#progress", "#flow", "[data-name$='baseline']", "[data-name$='/truth']"]
+        for part in first_screen[2:]:
+            tab.locator(f"{part} canvas").first.wait_for()
+        boxes = [tab.locator(part).first.bounding_box() for part in first_screen]
+        assert sorted(box["y"] for box in boxes) == [box["y"] for box in boxes]
+        assert boxes[-1]["y"] + 200 < 768
+        assert tab.inner_text("#progress").startswith(f"{run.summary['training_steps']} steps")
+        assert tab.locator("#flow li").count() == 5
+        truth, last = tab.locator("[data-name='rollout/truth']"), tab.inner_text("#played")
+        tab.locator("#horizon").fill("0")
+        until(lambda: "horizon 1," in truth.get_attribute("aria-label"))
+        tab.click("#play")
+        until(lambda: tab.inner_text("#played") == last and tab.inner_text("#play") == "Play")
     assert tab.said == []
 
 
@@ -133,14 +149,14 @@ def test_studies_show_validation_first_and_the_error_against_a_parameter(tab, tm
         for name, change in [("a", "seed=0"), ("b", "learners.optimizer.lr=0.01"), ("c", "seed=1")]
     )
     with page(first, others=others) as url:
-        tab.goto(url)
+        tab.goto(f"{url}#scores")
         tab.get_by_text("different validation sets").wait_for()
         tab.get_by_text("c: persistence (baseline)").wait_for()
         shown = tab.locator("#learning figure").first.locator(".u-series:not(.u-off) .u-label")
         shown.first.wait_for()
         assert sorted(shown.all_inner_texts()[1:]) == [f"{name}: validation" for name in "abc"]
         assert tab.get_by_text("persistence (baseline)").count() == 2
-        tab.goto(f"{url}?run=0")
+        tab.goto(f"{url}?run=0#ensemble")
         figure = tab.locator("#ensemble figure", has_text="Error against speed")
         figure.locator("canvas").wait_for()
         assert "4 members" in figure.inner_text()
@@ -294,6 +310,7 @@ def test_the_legend_follows_the_latest_value(tab, tmp_path):
         tab.locator("#learning .u-over").hover()
         tab.locator("#learning .u-legend").get_by_text("0.25").wait_for()
         journal.write("learner/lr", step=0, value=0.5)
+        tab.get_by_role("link", name="Scores and loss terms").click()
         tab.get_by_text("Learning rate: 0.5").wait_for()
         journal.write("learner/lr", step=1, value=0.4)  # no longer constant, so it gets a chart
         tab.locator("figure", has_text="Learning rate").locator("canvas").wait_for()
@@ -310,7 +327,7 @@ def test_extreme_losses_have_an_axis_and_late_steps_all_their_digits(tab, tmp_pa
         tab.locator("#learning .u-over").hover()
         tab.locator("#learning .u-legend").get_by_text("123457").wait_for()
         labels = tab.evaluate("drawn.get(LOSS).uplot.axes[1]._values")
-        assert 5 < len(set(labels)) == len(labels) < 15
+        assert 3 < len(set(labels)) == len(labels) < 15
         assert all("e" in label for label in labels)
     assert tab.said == []
 
@@ -321,7 +338,7 @@ def test_curves_that_cannot_be_drawn_say_why(tab, tmp_path):
         for step in range(50):
             terms = {"total": -1.0 - step, "odd": float("nan")}
             journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
-        tab.goto(url)
+        tab.goto(f"{url}#scores")
         tab.select_option("#scale", "log")
         tab.wait_for_selector("#learning canvas")
         tab.get_by_text("No value so far was a finite number.").wait_for()

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from http.client import HTTPConnection
 from urllib.parse import urlencode, urlsplit
 
@@ -17,7 +18,7 @@ from workflow.cli.app import main
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.page import server_main
 from workflow.page.reader import CHARTS_FORMAT
-from workflow.page.server import FILES
+from workflow.page.server import FILES, listen
 from workflow.state.journal import Journal
 
 FEW = "source.producer.last_step=14"  # three iterations
@@ -221,7 +222,7 @@ def test_a_killed_run_is_lost_as_soon_as_its_process_is_gone(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml):
+def test_the_page_of_a_run_outlasts_it_without_holding_it_up(tmp_path, small_yaml):
     (tmp_path / "small.yaml").write_text(small_yaml)
     command = [
         sys.executable,
@@ -242,10 +243,24 @@ def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml)
         assert (tmp_path / "run" / server_main.URL).read_text() == address + "\n"
         run.stdout.read()
     assert run.returncode == 0
-    while (tmp_path / "run" / server_main.URL).exists():
-        time.sleep(0.05)
+    time.sleep(2.5)  # the server looks for its run once a second
+    assert news_when(address, read)["state"] == "ended"
+    (tmp_path / "run").rename(tmp_path / "moved")
+    with suppress(OSError):
+        while True:
+            get(address)
+            time.sleep(0.1)
+
+
+@pytest.mark.medium
+def test_the_page_of_an_ended_run_closes_after_its_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(server_main, "AFTER_RUN_S", 1.0)
+    listening, _, url = listen()
+    (tmp_path / server_main.URL).write_text(url + "\n")
+    server_main.serve(listening, tmp_path, run=-1)
+    assert not (tmp_path / server_main.URL).exists()
     with pytest.raises(ConnectionRefusedError):
-        get(address)
+        get(url)
 
 
 @pytest.mark.medium

@@ -85,7 +85,7 @@ def test_only_a_running_run_has_time_remaining(tmp_path):
 def test_the_best_checkpoint_is_named_and_marked(tmp_path):
     page = PageState(tmp_path)
     feed(page, "checkpoint/written", step=400, best={"step": 200, "loss": 0.5})
-    rows = {label: text for label, text, _ in page.news(0, 1.0)["words"]["learning"]}
+    rows = {label: text for label, text, _ in page.news(0, 1.0)["words"]["scores"]}
     assert rows["best checkpoint"] == "step 200, validation loss 0.5"
     assert drawn(page, "learning/total")["best"] == 200
 
@@ -102,7 +102,8 @@ def test_the_reducer_is_hidden_until_a_second_learner_joins(tmp_path):
 def test_an_alert_comes_from_the_values_and_not_from_a_name(tmp_path):
     page = PageState(tmp_path)
     for value, alerts in ((2.0, ["baselines"]), (0.5, [])):
-        feed(page, "validation/baselines", metric="a LOSES b", value=value, baselines={"mean": 1})
+        scores = {"metric": "a LOSES b", "value": value, "baselines": {"mean": 1}}
+        feed(page, "validation/baselines", step=5000, **scores)
         assert page.news(0, 1.0)["alerts"] == alerts
 
 

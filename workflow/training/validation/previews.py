@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -21,8 +21,9 @@ from workflow.abilities.model_abilities import (
 from workflow.abilities.patches import RIM, without_rim
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.errors import DataError
-from workflow.monitor import inversion_preview
+from workflow.monitor import inversion_preview, rollout_film
 from workflow.monitor.field_previews import EVENT, field_previews
+from workflow.monitor.inversion_preview import SpectrumUnits
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.monitor.vortex_map import vortex_map
 from workflow.process.recipes import Deferred
@@ -62,11 +63,13 @@ class Pictures:
         events: The fields of one journal event per picture.
         problem: Why the output, or the rest of it, cannot be shown.
         inversion: The fields of an event of `inversion_preview`.
+        film: Those of an event of `rollout_film`.
     """
 
     events: Sequence[Mapping[str, Any]] = ()
     problem: str | None = None
     inversion: Mapping[str, Any] | None = None
+    film: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -80,6 +83,7 @@ class FieldPreview(Deferred):
     fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
     label: str = ""
     axes: Sequence[str] = ()  # of the sample's box
+    corner: Sequence[int] = ()  # see `field_previews`
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         predicted = method(self.normalisation.gather([self.sample], self.history))
@@ -102,7 +106,10 @@ class FieldPreview(Deferred):
         """Compare two fields of an array, in physical units."""
         try:
             pictures = field_previews(
-                *_fill_invalid_cells(truth, output), records=self.fields[name], axes=self.axes
+                *_fill_invalid_cells(truth, output),
+                records=self.fields[name],
+                axes=self.axes,
+                corner=self.corner,
             )
         except ValueError as e:
             return Pictures(problem=f"'{name}': {e}")
@@ -135,6 +142,7 @@ class ParticlePreview(Deferred):
     spectra: Sequence[str] = ()
     scored_column: int = 0
     labels: Sequence[str] = ()  # of the samples
+    units: SpectrumUnits = field(default_factory=SpectrumUnits)
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
         output = method(self.normalisation.gather(self.samples, self.history))
@@ -177,6 +185,7 @@ class ParticlePreview(Deferred):
             draws[..., self.scored_column],
             column=self.columns.label(self.scored_column),
             label=self.labels[widest],
+            units=self.units,
         )
 
     def _vortex_maps(self, method: Callable[[Any], Any] | None, name: str) -> list[Any]:
@@ -206,6 +215,7 @@ class Previews:
     Attributes:
         method: The learner method to call, or "" if there are no previews.
         columns: Returns those of the model's clouds.
+        spectrum_units: Returns those of its spectra.
     """
 
     def __init__(
@@ -223,6 +233,7 @@ class Previews:
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
         self.columns: Callable[[], CloudColumns] = lambda: MOMENTA
+        self.spectrum_units: Callable[[], SpectrumUnits] = SpectrumUnits
         self.method = ""
         if fields and supports(learner, PredictingLearner):
             self.method = "predict"
@@ -254,6 +265,7 @@ class Previews:
                 spectra=self._spectra or (),
                 scored_column=self._attributes.scored_column,
                 labels=[str(Origin.of(sample)) for sample in chosen],
+                units=self.spectrum_units() if self._spectra else SpectrumUnits(),
             )
         latest = max(chosen, key=lambda sample: sample.iteration)
         label = ("a random patch, " if RIM in latest.arrays else "") + str(Origin.of(latest))
@@ -273,6 +285,8 @@ class Previews:
             self._journal.write(EVENT if self._fields else LEARNT, step=step, **fields)
         if pictures.inversion is not None:
             self._journal.write(inversion_preview.EVENT, step=step, **pictures.inversion)
+        if pictures.film is not None:
+            self._journal.write(rollout_film.EVENT, step=step, **pictures.film)
         if pictures.problem is None:
             return
         if self._fields:

@@ -14,6 +14,8 @@ from workflow.abilities.context_arrays import without_context
 from workflow.abilities.network_traits import NetworkTraits
 from workflow.arrays.stored import fetched
 from workflow.errors import PayloadLost
+from workflow.monitor.field_previews import channel_titles
+from workflow.monitor.rollout_film import RolloutFilm
 from workflow.process.recipes import Deferred
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.domain import Change
@@ -134,6 +136,8 @@ class _Rollouts:
         self._method = method
         self._calls = 0
         self._where = ""  # the scored cells, unless they are all
+        self._preview = request.preview
+        self._film: tuple[RolloutFilm, Origin] | None = None  # of the first rollout
         self._shown: tuple[tuple[int, float], Scored, Origin] | None = None
 
     def judge(self) -> RolloutFindings:
@@ -165,6 +169,7 @@ class _Rollouts:
             beyond_s = request.within_s / 3
         else:
             self._where = region.describe(request.preview.axes)
+            self._preview = replace(self._preview, corner=[own.start for own in region.scored])
             predict = RegionRollout(self._predict, region, extent.steps[0].arrays, history)
             evaluator = self._evaluator(predict, steps, [])
             planned = [
@@ -203,6 +208,7 @@ class _Rollouts:
         """The steps of the very first sample are always taken."""
         is_first = not self._calls
         has_time = is_first or deadline.left_s() > 0
+        is_filmed = self._film is None
         for step in steps:
             if not (has_time or self._request.is_final):
                 return
@@ -216,12 +222,22 @@ class _Rollouts:
             scored = evaluator.follow(
                 inputs, truth, step.trajectory, step.position, cells=cells, clock=clock
             )
+            if scored and is_filmed:
+                self._add_to_film(scored[0], step)
             if scored and (step.is_last or step is steps[-1]):
                 time_s = step.sample.time_s if step.is_last else np.nan
                 self._offer_picture(scored[0], Origin.of(step.sample)._replace(time_s=time_s))
             has_time = bool(scored) and (clock is NO_LIMIT or deadline.left_s() > 0)
             if not has_time and step is not steps[-1]:
                 evaluator.note_lack_of_time()
+
+    def _add_to_film(self, scored: Scored, step: PlacedStep) -> None:
+        if self._film is None:
+            preview = self._preview
+            name = channel_titles(preview.fields[TARGET], len(scored.truth))[0]
+            origin = Origin.of(step.sample)._replace(time_s=np.nan)
+            self._film = RolloutFilm(name, preview.axes, preview.corner), origin
+        self._film[0].add(scored.steps, scored.truth, scored.draws[0])
 
     def _offer_picture(self, scored: Scored, origin: Origin) -> None:
         """Prefer the worst of the rollouts that come closest to `SHOWN_STEPS`, or just beyond."""
@@ -235,8 +251,12 @@ class _Rollouts:
         _, scored, origin = self._shown
         what = "one step" if scored.steps == 1 else f"rollout of {scored.steps} steps"
         label = ", ".join(filter(None, [what, self._where, str(origin)]))
-        preview = replace(self._request.preview, label=label)
-        return preview.draw(TARGET, scored.truth, scored.draws[0])
+        pictures = replace(self._preview, label=label).draw(TARGET, scored.truth, scored.draws[0])
+        if self._film is None:
+            return pictures
+        film, origin = self._film
+        where = ", ".join(filter(None, [self._where, str(origin)])) or "held out"
+        return replace(pictures, film=film.fields(where))
 
     def _predict(self, batch: Sequence[Arrays], like: Array) -> Array:
         """Predict in physical units. A learner may expect a `target` among its arrays."""
