@@ -43,8 +43,8 @@ from workflow.errors import INIT_ADVICE, BillowError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import cloud_columns, spectrum_units
 from workflow.ingest.local.trained_chain import may_augment, sample_spacing
-from workflow.monitor.inversion_preview import SpectrumUnits
 from workflow.monitor.memory import MemorySampler
+from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (

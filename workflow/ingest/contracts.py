@@ -33,7 +33,7 @@ from workflow.contract.cloud_columns import CloudColumns
 from workflow.contract.comparison import is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
-from workflow.monitor.inversion_preview import SpectrumUnits
+from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.types import Frame, Unit

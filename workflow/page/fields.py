@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from workflow.monitor.field_previews import MAX_POINTS, PANELS
+from workflow.monitor.previews.field_previews import MAX_POINTS, PANELS
 from workflow.monitor.run_stats import sanitise, step_of
 from workflow.page.charts import Chart, ChartInfo, ImageChart, JsonObject, ProfileChart, parse_image
 from workflow.state.journal import Event, as_int, number

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.monitor.rollout_film import MAX_FRAMES
+from workflow.monitor.previews.rollout_film import MAX_FRAMES
 from workflow.monitor.run_stats import sanitise, step_of
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.page.charts import Chart, ChartInfo, JsonObject, parse_image

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
-from workflow.monitor.field_previews import MAX_POINTS
+from workflow.monitor.previews.field_previews import MAX_POINTS
 from workflow.monitor.run_stats import sanitise, step_of
 from workflow.page.charts import Chart, ChartInfo, ProfileChart, ScatterChart
 from workflow.state.journal import Event, number

@@ -9,7 +9,7 @@ import yaml
 import billow
 from tests.support.sources.array_files import netCDF4, write_hdf5
 from workflow.cli.app import main
-from workflow.monitor.field_previews import field_previews
+from workflow.monitor.previews.field_previews import field_previews
 from workflow.state.journal import read_journal
 from workflow.suggestion.layouts.infer import infer_layout
 

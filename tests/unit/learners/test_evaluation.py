@@ -23,7 +23,7 @@ from learners.evaluation.predictors import ModelPredictor, Prediction, Scaler
 from learners.inversion import SpectrumInversion
 from learners.state.snapshots import copy_weights
 from workflow.errors import ConfigError
-from workflow.monitor.vortex_map import vortex_map
+from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.scoring.scores import vortex_score
 from workflow.types import Box, Member, Sample, SpectrumAxis
 

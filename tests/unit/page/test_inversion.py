@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 
-from workflow.monitor.inversion_preview import inversion_preview
+from workflow.monitor.previews.inversion_preview import inversion_preview
 from workflow.page.inversion import add_inversion
 
 VERSION_1 = """{"version": 1, "step": 50, "label": "member 2", "column": "u_x [m c]",

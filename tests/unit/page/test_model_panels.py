@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from workflow.cli.app import main
-from workflow.monitor.field_previews import PANELS, field_previews
+from workflow.monitor.previews.field_previews import PANELS, field_previews
 from workflow.monitor.snapshot_folder import Snapshot, SnapshotFolder
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.page.reader import CHARTS_FORMAT

@@ -21,11 +21,11 @@ from workflow.abilities.model_abilities import (
 from workflow.abilities.patches import RIM, without_rim
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.errors import DataError
-from workflow.monitor import inversion_preview, rollout_film
-from workflow.monitor.field_previews import EVENT, field_previews
-from workflow.monitor.inversion_preview import SpectrumUnits
+from workflow.monitor.previews import inversion_preview, rollout_film
+from workflow.monitor.previews.field_previews import EVENT, field_previews
+from workflow.monitor.previews.inversion_preview import SpectrumUnits
+from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
-from workflow.monitor.vortex_map import vortex_map
 from workflow.process.recipes import Deferred
 from workflow.protocols import Imagines
 from workflow.scoring.member_scores import Origin

@@ -14,8 +14,8 @@ from workflow.abilities.context_arrays import without_context
 from workflow.abilities.network_traits import NetworkTraits
 from workflow.arrays.stored import fetched
 from workflow.errors import PayloadLost
-from workflow.monitor.field_previews import channel_titles
-from workflow.monitor.rollout_film import RolloutFilm
+from workflow.monitor.previews.field_previews import channel_titles
+from workflow.monitor.previews.rollout_film import RolloutFilm
 from workflow.process.recipes import Deferred
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.domain import Change

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.monitor.field_previews import MAX_POINTS, plane_axes, views_of
+from workflow.monitor.previews.field_previews import MAX_POINTS, plane_axes, views_of
 from workflow.monitor.thumbnails import encode_thumbnail
 from workflow.types import Array
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.monitor.field_previews import MAX_POINTS
+from workflow.monitor.previews.field_previews import MAX_POINTS
 from workflow.monitor.thumbnails import axis_width
 from workflow.types import Array
 

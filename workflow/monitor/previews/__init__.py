@@ -1,0 +1,1 @@
+"""Small pictures of predictions, as a run journals them for its page."""
