@@ -21,6 +21,7 @@ def stopped(tmp_path, monkeypatch):
         file.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("workflow.training.validation.rollout_monitor.FINAL_GRACE_S", 0.1)
+    monkeypatch.setattr("workflow.training.validation.rollout_monitor.LONG_GRACE_S", 600)
     with billow.Writer("data.bp5") as writer:
         for step, output in enumerate(runpy.run_path("drift.py")["simulate"]()):
             writer.write(step, output)

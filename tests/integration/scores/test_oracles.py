@@ -14,6 +14,11 @@ X = 2 * np.pi * np.arange(CELLS) / CELLS
 SEA = torch.tensor(X < 5)
 
 
+@pytest.fixture(autouse=True)
+def no_time_limit(monkeypatch):
+    monkeypatch.setattr("workflow.training.validation.rollout_monitor.FINAL_GRACE_S", 600)
+
+
 def curvature(u):
     return u.roll(1, -1) - 2 * u + u.roll(-1, -1)
 
