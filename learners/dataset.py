@@ -38,7 +38,8 @@ _BATCHED_TWICE = (
 )
 _READS_AHEAD = (
     "Lightning reads one batch ahead, so a run that resumes from this state skips one. For an "
-    "exact resume, use the data module in docs/pytorch.md."
+    "exact resume, let your data module keep the batch in on_before_batch_transfer, and save "
+    "state_dict(after=batch)."
 )
 
 

@@ -80,8 +80,8 @@ def require_torchscript() -> None:
     if not all(hasattr(jit, name) for name in ("trace", "script", "save", "load")):
         raise ConfigError(
             f"PyTorch {torch.__version__} has no TorchScript. Export with --format onnx, which a "
-            "compiled solver loads through onnxruntime's C interface; see 'From Fortran, C or C++' "
-            "in docs/deployment.md. For TorchScript, export with PyTorch 2.14 or earlier."
+            "compiled solver loads through onnxruntime's C interface. For TorchScript, export with "
+            "PyTorch 2.14 or earlier."
         )
 
 

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 
 from workflow.errors import ConfigError
-from workflow.process.host import on_host
+from workflow.process.host import SCRIPT, on_host
 
 FILTERS = ("SQUEUE_", "SINFO_")  # prefixes of the variables with a user's defaults for queries
 
@@ -29,7 +29,7 @@ def command(*words: str, unset: frozenset[str] = frozenset(), retries: int = 3) 
     except OSError as e:
         raise ConfigError(
             f"Cannot run {words[0]}: {e.strerror}. Use a Slurm login node, and start any container "
-            "through with_host.sh; see docs/sites.md."
+            f"through a copy of {SCRIPT}."
         ) from e
     if done.returncode and retries and "timed out" in done.stderr and words[0] != "sbatch":
         return command(*words, unset=unset, retries=retries - 1)  # the controller is busy

@@ -119,7 +119,8 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
     if engine == "sst" or not series_exists(path, engine):
         raise ConfigError(
             f"There is no series at {source}. Give a file, a pattern such as data_%T.h5 or "
-            "data_*.nc, or a folder; docs/input-formats.md lists the formats."
+            "data_*.nc, or a folder. Billow reads openPMD, ADIOS2, HDF5, NetCDF, GRIB, Zarr, "
+            "NumPy, VTK and OpenFOAM output."
         )
     inferred = infer_layout(path, engine, axes) if is_openpmd(path, engine) is False else None
     if axes is not None and inferred is None:

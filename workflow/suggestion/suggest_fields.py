@@ -135,8 +135,8 @@ def suggest_field_config(source: Inventory, section: str) -> Proposal:
     if not channels:
         raise ConfigError(
             f"{source.name} has no particles and no mesh on a grid (meshes: "
-            f"{', '.join(source.meshes) or 'none'}). It needs a transform of your own; see "
-            "docs/pytorch.md."
+            f"{', '.join(source.meshes) or 'none'}). It needs a transform of your own in "
+            "transforms.chain: a function that takes `arrays` and returns a dict of arrays."
         )
     if len(numbers) < 2 and source.recording.finished:
         raise ConfigError(

@@ -467,7 +467,7 @@ def test_values_at_fixed_points_keep_their_time_axis(tmp_path, points):
     variables = {f"{axis}Cell": (points, CLOUD[0, :, i]) for i, axis in enumerate("xy")}
     variables["h"] = (("Time", "lev", points), CLOUD.swapaxes(1, 2))
     xarray.Dataset(variables).to_netcdf(tmp_path / "out.nc")
-    with pytest.raises(ConfigError, match=f"mesh.*one value per {points}.*recipe"):
+    with pytest.raises(ConfigError, match=f"mesh.*one value per {points}.*generator"):
         take_inventory(tmp_path / "out.nc")
     source = take_inventory(tmp_path / "out.nc", ["time", "component", "point"])
     with pytest.raises(ConfigError, match="points that do not move"):

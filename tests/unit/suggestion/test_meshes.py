@@ -104,5 +104,5 @@ STRIP = np.arange(8)[:, None] + np.arange(3)
     ],
 )
 def test_other_meshes_are_not_taken_for_grids_or_particles(tmp_path, mesh):
-    with pytest.raises(ConfigError, match=r"unstructured mesh.*recipe"):
+    with pytest.raises(ConfigError, match=r"unstructured mesh.*generator"):
         graph_of(tmp_path / "a.nc", {"h": (("time", "n"), heat(4, (10,))), **mesh})

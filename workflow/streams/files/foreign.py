@@ -18,8 +18,8 @@ from workflow.streams.files.series import (
 )
 
 RECIPE = (
-    "To train on it as it is, read it in a Python generator; see the recipe under "
-    '"Other formats" in docs/input-formats.md.'
+    "To train on it as it is, read it in a Python generator that yields a dict of arrays for each "
+    "output, and run `billow init --from module:function`."
 )
 SUFFIXES = {
     **dict.fromkeys(("xdmf", "xmf"), "an XDMF file"),

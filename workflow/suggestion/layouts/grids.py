@@ -192,7 +192,7 @@ def choose_axes(
         raise ConfigError(
             f"{survey.path} has no array on a grid and no table of points; its largest array is "
             f"{shown}, of shape {entry.shape}. Give that array's axes with --axes, or write "
-            "source.layout by hand; see docs/input-formats.md."
+            "source.layout by hand, as in {time: time, fields: {u: {axes: [time, y, x]}}}."
         )
     if len(options) > 1:
         lines = [f"  --axes {','.join(axes)}   {_explain(axes, entry.shape)}" for axes in options]

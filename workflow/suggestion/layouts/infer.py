@@ -267,6 +267,5 @@ def _validated(draft: Draft, path: Path) -> SourceLayout:
         first = e.errors()[0]
         raise ConfigError(
             f"{path}: no valid layout was found ({'.'.join(map(str, first['loc']))}: "
-            f"{first['msg']}). Check --axes, or write source.layout by hand; "
-            "see docs/input-formats.md."
+            f"{first['msg']}). Check --axes, or write source.layout by hand."
         ) from e
