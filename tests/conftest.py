@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
+from workflow.driver.planning import recipe
 
 pytest_plugins = [f"tests.support.{name}" for name in ("failures", "forks", "schedule")]
 
@@ -30,6 +31,8 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 # The Python objects of configs are saved there, and not in the home folder.
 os.environ["XDG_DATA_HOME"] = str(Path(__file__).parents[1] / "build" / "data")
+# `learners.threads: auto` decides the rounding, which must not depend on the tests beside a run.
+recipe.busy_cores = lambda: 0
 
 
 def pytest_configure(config: pytest.Config) -> None:

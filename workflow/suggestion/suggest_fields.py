@@ -69,7 +69,7 @@ BATCH_SIZE = 8
 SHORT = "suits this short sample; {} for a longer one"
 # The training settings around the keys of the model, which configs for declared layouts share.
 BEFORE_MODEL = """\
-validation: {{{validation}}}   # windows: consecutive samples that are held out together{why_every}
+validation: {{{validation}}}   # windows: the most held-out outputs that are kept{why_every}
 
 replay:                     # keeps earlier samples in memory, to train on them again
   batch_size: {batch_size}{why_batch}
@@ -93,7 +93,7 @@ OPTIMIZER = """\
 """
 LIMITS = f"""\
   cooldown: true            # the learning rate falls to zero in the steps after the end
-  threads: auto             # the cores that no simulation needs
+  threads: auto             # idle cores; give a number to repeat a run bit for bit
 
 limits:
   steps_before_end: {STEPS_BEFORE_END}    # for finished files; batches_per_sample is lowered to fit

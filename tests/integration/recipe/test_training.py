@@ -1,8 +1,11 @@
 """The config of `init` cools down, bounds its steps, repeats after a resume, and is exported."""
 
 import os
+import subprocess
+import sys
 
 import numpy as np
+import psutil
 import pytest
 import yaml
 
@@ -11,6 +14,8 @@ from tests.unit.suggestion.test_domain import generate
 from tests.unit.suggestion.test_reach import moving
 from workflow.cli.app import main
 from workflow.config.loader import load_config
+from workflow.driver.planning import recipe
+from workflow.driver.planning.load import busy_cores
 from workflow.driver.planning.recipe import with_threads
 from workflow.state.journal import read_journal
 
@@ -96,6 +101,30 @@ def test_cores_are_taken_only_if_no_simulation_can_need_them(
 ):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(6))
     assert with_threads(load_config(config_of(tmp_path), change)).learners.threads == threads
+
+
+@pytest.mark.parametrize(("busy", "threads"), [(1, 4), (3, 3), (6, 1)])
+def test_busy_cores_are_left_alone(tmp_path, monkeypatch, busy, threads):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(6))
+    monkeypatch.setattr(recipe, "busy_cores", lambda: busy)
+    assert with_threads(load_config(config_of(tmp_path))).learners.threads == threads
+
+
+@pytest.mark.medium
+@pytest.mark.serial
+def test_a_core_is_busy_if_another_program_uses_it(monkeypatch):
+    spinning = [sys.executable, "-c", "print(flush=True)\nwhile True: pass"]
+    with subprocess.Popen(spinning, stdout=subprocess.PIPE) as child:
+        try:
+            core = max(os.sched_getaffinity(0))
+            os.sched_setaffinity(child.pid, {core})
+            monkeypatch.setattr(os, "sched_getaffinity", lambda _: {core})
+            child.stdout.readline()
+            assert min(busy_cores() for _ in range(3)) == 0
+            monkeypatch.setattr(psutil.Process, "children", lambda *_, **__: [])
+            assert max(busy_cores() for _ in range(3)) == 1
+        finally:
+            child.kill()
 
 
 def test_a_run_keeps_its_threads_on_another_machine(tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import TakesOwnOutput, supports
 from workflow.config.loader import Config, load_config
+from workflow.driver.planning.load import busy_cores
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 
@@ -30,7 +31,8 @@ MOST_THREADS = 4  # that a small network can use
 def with_threads(config: Config) -> Config:
     """Return the config with a number for `learners.threads: auto`.
 
-    It does not depend on the machine's load, because the threads decide how a gradient is rounded.
+    Busy cores are left out: threads that share a core with another program wait for each other
+    after every operation, and are many times slower than one thread.
     """
     if config.learners.threads != AUTO:
         return config
@@ -38,7 +40,7 @@ def with_threads(config: Config) -> Config:
     is_generated = source.producer is not None or source.follow or source.simulation_can_wait
     if is_generated or config.cluster.address is not None:
         return _with_thread_count(config, 1)
-    share = len(os.sched_getaffinity(0)) // config.learners.count
+    share = (len(os.sched_getaffinity(0)) - busy_cores()) // config.learners.count
     return _with_thread_count(config, max(1, min(share, MOST_THREADS)))
 
 
