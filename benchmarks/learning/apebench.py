@@ -28,7 +28,7 @@ from workflow.errors import ConfigError
 from workflow.types import Array
 from workflow.utils.processes import PYTHON
 
-SEEDS = (11, 12, 13)
+SEEDS = (1, 2, 3)
 HORIZON, LONG = 100, 500  # steps; the second is ten times a training simulation
 # Read off the figures in tum-pbs/apebench-paper. That of advection is extrapolated from step 25.
 PUBLISHED = {

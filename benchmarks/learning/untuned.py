@@ -32,7 +32,7 @@ from workflow.state.checkpoint import list_checkpoints
 from workflow.utils.processes import PYTHON
 
 SEEDS = (11, 12, 13)
-SMALL_REACH = 3  # a network with one gated layer, which is trained on single steps
+SMALL = {"width": 32, "reach": 3}  # one gated layer, which is trained on single steps
 FULL_TASKS = ("growth", "decay", "ensemble", "shear")  # also with all that `init` writes
 RATES, SMALL_RATES = (0.003, 0.01, 0.03), (0.01, 0.03, 0.1)  # that the script tries with AdamW
 SOAP_FACTOR = 3  # on those, as Soap lowers the rate of wide layers
@@ -65,7 +65,7 @@ class Streamed:
         self.config["learners"]["keep_checkpoints"] = 99
         self.config["learners"]["threads"] = 1  # as the script has
         if not (full or self.data.is_steady):
-            self.config["learners"]["model"]["network"]["reach"] = SMALL_REACH
+            self.config["learners"]["model"]["network"] |= SMALL
         for stage in () if full else self.config["transforms"]["chain"]:
             stage.pop("unroll", None)
 
@@ -77,6 +77,7 @@ class Streamed:
     def train(self, max_steps: int | None = None) -> tuple[Path, Script]:
         """Return the run folder, and the script that does the same amount of work."""
         config = self.config
+        network = config["learners"]["model"]["network"]
         run = self.run(f"limits.max_steps={json.dumps(max_steps)}")
         return run.folder, Script(
             task=self._task,
@@ -84,8 +85,8 @@ class Streamed:
             steps=run.summary["training_steps"],
             batch_size=config["replay"]["batch_size"] * config["learners"]["count"],
             unroll=max(stage.get("unroll", 1) for stage in config["transforms"]["chain"]),
-            reach=config["learners"]["model"]["network"].get("reach", 0),
-            periodic=config["learners"]["model"]["network"].get("periodic", False),
+            size={key: network[key] for key in SMALL if key in network},
+            periodic=network.get("periodic", False),
         )
 
     @property
@@ -181,7 +182,7 @@ def _error(data: Data, phases: int, model: Model) -> float:
 
 
 def _trained(script: Script) -> dict[float, Model]:
-    rates: Sequence[float] = SMALL_RATES if script.reach == SMALL_REACH else RATES
+    rates: Sequence[float] = SMALL_RATES if script.size == SMALL else RATES
     if script.like_billow:
         rates = [round(SOAP_FACTOR * lr, 3) for lr in rates]
     return {lr: replace(script, lr=lr).train() for lr in rates}

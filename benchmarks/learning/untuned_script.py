@@ -10,7 +10,7 @@ import json
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -38,7 +38,7 @@ class Script:
         steps: Of the optimizer.
         batch_size: Samples per step.
         unroll: Model steps per sample.
-        reach: That of the network for fields.
+        size: Arguments of the network for fields.
         periodic: Its setting for the edges.
         share: Of the samples, from the first on.
         lr: The peak learning rate.
@@ -50,7 +50,7 @@ class Script:
     steps: int
     batch_size: int
     unroll: int
-    reach: int = 10
+    size: dict[str, int] = field(default_factory=dict)
     periodic: bool | list[bool] = False
     share: float = 1.0
     lr: float = 0.0
@@ -72,7 +72,7 @@ class Script:
         """Return the model that is trained on samples, by default in shuffled epochs."""
         torch.manual_seed(self.seed)
         loss: Loss = RootMeanSquareError() if self.like_billow else nn.functional.mse_loss
-        network = {"reach": self.reach, "periodic": self.periodic}
+        network = {**self.size, "periodic": self.periodic}
         model = _Steady(samples, loss) if is_steady else _NextStep(samples, loss, network)
         optimizer: torch.optim.Optimizer
         if self.like_billow:
