@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
+from collections.abc import Iterator
 
 from workflow.cli.app import _parser
 
@@ -12,25 +14,33 @@ INTRODUCTION = """\
 
 # Commands and flags
 
-This page has the `--help` of every command. See also their
-[exit codes and output](cli.md), and the `key=value` [overrides](config.md#overrides) of a config.
+This page lists the flags of every command, and `billow COMMAND --help` adds examples. See also
+their [exit codes and output](cli.md). A command that takes a config also takes `key=value`
+[overrides](config.md#overrides). `--plain` prints lines in place of a live view.
 """
+EXPLAINED_ABOVE = ("key=value", "--plain")
 
 
 def section(name: str, parser: argparse.ArgumentParser) -> str:
-    rows = []
+    about = "\n\n".join(text.strip() for text in (parser.description, parser.epilog) if text)
+    about = re.split(r"^examples?:", about, flags=re.M)[0].strip()
+    items = "".join(_items(parser))
+    return f"\n## {name}\n\n```text\n{about}\n```\n" + (f"\n{items}" if items else "")
+
+
+def _items(parser: argparse.ArgumentParser) -> Iterator[str]:
     for action in parser._actions:
         if action.dest == "help" or action.help == argparse.SUPPRESS:
             continue
-        choices = ", ".join(map(str, action.choices or ()))
         value = "" if action.nargs == 0 else action.metavar or action.dest.upper()
         spelling = f"{', '.join(action.option_strings)} {value}".strip()
-        meaning = (action.help or "") % vars(action) + f" (one of: {choices})" * bool(choices)
-        cells = f"`{spelling}`", meaning.strip().replace("<", "\\<").replace("*", "\\*")
-        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n")
-    table = "\n| Argument | Meaning |\n|---|---|\n" + "".join(rows) if rows else ""
-    about = "\n\n".join(text.strip() for text in (parser.description, parser.epilog) if text)
-    return f"\n## {name}\n\n```text\n{about}\n```\n{table}"
+        if spelling in EXPLAINED_ABOVE:
+            continue
+        meaning = (action.help or "") % vars(action)
+        if action.choices:
+            meaning += f" (one of: {', '.join(map(str, action.choices))})"
+        meaning = meaning.strip().replace("<", "\\<").replace("*", "\\*")
+        yield f"- `{spelling}`: {meaning}\n" if meaning else f"- `{spelling}`\n"
 
 
 def render() -> str:

@@ -26,7 +26,7 @@ class Edge:
     change at the edge / median change nearby), which reveals a flow however bright the others are.
 
     Attributes:
-        of: Name of a log spectrum (length,) from an earlier stage.
+        of: Name of a log spectrum (length,) from an earlier transform.
         length: Number of frequencies.
         at: Index of the first frequency beyond the cutoff.
         reach: Frequencies on each side that are used for the median.

@@ -75,7 +75,8 @@ class Channels(_FieldStage):
     """Stack mesh records into one array.
 
     Attributes:
-        records: Records ("E"), components ("E/x") or outputs of earlier stages, in channel order.
+        records: Records ("E"), components ("E/x") or outputs of earlier transforms, in channel
+            order.
         name: Name of the output array, (channels, *grid).
     """
 
@@ -442,12 +443,12 @@ def _with_constants(array: Array, first_given: int, steps: Sequence[Array]) -> A
 
 @dataclass(frozen=True, kw_only=True)
 class Mask(_FieldStage):
-    """Choose which cells are invalid, besides those that are NaN. It must be the first stage.
+    """Choose which cells are invalid, besides those that are NaN. It must be the first transform.
 
     Attributes:
         fill_value: A value that marks invalid cells in all fields, as the simulation stores it.
         detect: Also recognise other fill values, outliers and simulations that blow up, as a chain
-            without this stage does.
+            without this transform does.
     """
 
     fill_value: float | None = None

@@ -33,13 +33,13 @@ MAX_NODES = 2**24  # float32 holds larger integers only approximately
 class Graph:
     """Add "positions" (axes, nodes) and "edges" (2, edges) to the sample.
 
-    Each edge is a pair of node indices, and appears in both directions. Later stages, such as
+    Each edge is a pair of node indices, and appears in both directions. Later transforms, such as
     `transforms.fields:NextStep`, can use the nodes' records as fields (channels, nodes).
 
     Attributes:
         points: A table of `source.layout.points` that has cells.
         seeds: Train on so many random nodes of each sample and their neighbourhoods, instead of on
-            the whole mesh. Later stages then receive both arrays as float32.
+            the whole mesh. Later transforms then receive both arrays as float32.
         hops: For `seeds` with your own network: over how many edges its outputs reach.
         prescribed: Boundary conditions. For a predicted record, the records that are nonzero at the
             nodes where its values are known. It is invalid at those nodes, and its values there

@@ -26,7 +26,7 @@ class History:
     reassigned box or a lost output, it is padded with the oldest available values.
 
     Attributes:
-        of: Name of an array (length,) from an earlier stage.
+        of: Name of an array (length,) from an earlier transform.
         length: Length of that array.
         steps: Number of outputs, including the current one; at least 2.
         name: Name of the output array, (steps, length).

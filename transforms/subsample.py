@@ -32,9 +32,9 @@ class Subsample:
     offsets across the box. Every particle remains equally likely, but neighbours in memory are
     correlated in space, so use about 64 ranges for 256 particles and 256 for 4096. Each range
     costs one request per record component, so it always saves bytes but saves time only for boxes
-    of a million particles or on slow networks (`billow bench ranges`). Such a stage must precede
-    all others that use the species. Drawing by weight also transfers all weights, and reads a box
-    in full if they differ.
+    of a million particles or on slow networks (`billow bench ranges`). Such a transform must
+    precede all others that use the species. Drawing by weight also transfers all weights, and reads
+    a box in full if they differ.
 
     Attributes:
         particles: Number of particles to keep.
@@ -43,7 +43,7 @@ class Subsample:
             replacement. Empty boxes are always dropped.
         ranges: Number of ranges to read, or None to read the whole species.
         by: "uniform" ignores the weights. Add them as a column with `PhaseSpace.weight`.
-        weights: The record of the weights, such as "w", which later stages get as "weighting".
+        weights: The record of the weights, such as "w", which later transforms get as "weighting".
             Negative charges count by their magnitude. By default it is "weighting", "weight",
             "weights", "Weight" or "particle_weight".
     """

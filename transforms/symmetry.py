@@ -17,18 +17,18 @@ from workflow.types import Array, Frame
 
 @dataclass(frozen=True, kw_only=True)
 class Mirror:
-    """Reflect half of the samples, chosen at random. Use one stage per mirror plane.
+    """Reflect half of the samples, chosen at random. Use one transform per mirror plane.
 
     The mirror image must be as likely as the original, and all arrays must be reflected together.
     A spectrum observed within the mirror plane is unchanged; swap any other with that of the
     mirrored direction, or the model cannot use it to tell the two images apart. `billow evaluate`
-    leaves this stage out.
+    leaves this transform out.
 
     Attributes:
         columns: Columns of `array` that change sign, such as [0, 3] for u_x and its change.
         positions: Columns that hold a position in the box, which changes from x to 1 - x.
         swap: Pairs of arrays that change places, such as {ahead: behind}.
-        array: Name of a cloud (points, features) from an earlier stage.
+        array: Name of a cloud (points, features) from an earlier transform.
     """
 
     augments: ClassVar[bool] = True

@@ -44,7 +44,7 @@ class Deconvolution:
     This is the Artificial Scientist's decoder. It is smaller than `Template` for many points.
 
     Attributes:
-        channels: Input channels of each stage, coarsest first. A stage doubles the cube's edge.
+        channels: Input channels of each layer, coarsest first. A layer doubles the cube's edge.
     """
 
     channels: tuple[int, ...] = (16, 8)

@@ -210,7 +210,10 @@ class Predictor:
 
     @np.errstate(all="ignore")
     def scores(self, arrays: Arrays, outputs: Arrays) -> dict[str, float]:
-        """Return "error", "novelty" and "anomaly" as far as they exist; see docs/formats.md."""
+        """Return "error", "novelty" and "anomaly" as far as they exist.
+
+        They are defined in docs/development/formats.md.
+        """
         names, scores = [name for name in arrays if name in self._needs], {}
         complete = self._needs <= arrays.keys()
         if not outputs and (self._methods or not complete):

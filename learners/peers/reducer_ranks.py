@@ -20,7 +20,7 @@ from workflow.types import Array, Gradient, Update
 
 
 class ReducerPlugin(Protocol):
-    """A `reducer.use` class; see `learners.reducers.reducer.Reducer` and docs/protocols.md."""
+    """A `reducer.use` class; see `learners.reducers.reducer.Reducer`."""
 
     def reduce(
         self, step: int, *gradients: Any, **options: Any

@@ -33,4 +33,6 @@ def test_an_event_that_the_table_lacks_is_found(tmp_path):
 
 
 def test_the_manual_has_the_table():
-    assert (ROOT / "docs/events.md").read_text() == events.render(), "Run its first line"
+    assert (ROOT / "docs/development/events.md").read_text() == events.render(), (
+        "Run its first line"
+    )

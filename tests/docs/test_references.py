@@ -1,6 +1,7 @@
 """Check that the manual refers to things that exist, and covers the public interfaces."""
 
 import argparse
+import ast
 import inspect
 import re
 import shlex
@@ -19,6 +20,7 @@ from workflow.cli.app import _benchmarks, _parse, _parser
 from workflow.config.aliases import join
 
 PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"
+CONTENTS = DOCS / "contents.md"
 each_page = pytest.mark.parametrize("page", PAGES, ids=name)
 
 
@@ -41,8 +43,28 @@ def test_links_resolve(page):
         assert not anchor or anchor in anchors(file)
 
 
-def test_readme_links_to_every_page():
-    assert set(DOCS.glob("*.md")) <= {file for file, _ in links(ROOT / "README.md")}
+def test_the_contents_link_to_every_page():
+    assert CONTENTS in {file for file, _ in links(ROOT / "README.md")}
+    assert set(DOCS.rglob("*.md")) - {CONTENTS} <= {file for file, _ in links(CONTENTS)}
+
+
+def test_the_contents_link_to_every_example():
+    examples = {path for path in (ROOT / "examples").iterdir() if path.name != "__pycache__"}
+    linked = {file for file, _ in links(CONTENTS)}
+    assert examples <= linked | {file.parent for file in linked}
+
+
+@pytest.mark.medium
+def test_messages_cite_no_page_because_the_wheel_has_none():
+    citing = []
+    for package in PACKAGES.split("|"):
+        for file in (ROOT / package).rglob("*.py"):
+            nodes = list(ast.walk(ast.parse(file.read_text(encoding="utf-8"))))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            texts = (n for n in nodes if isinstance(n, ast.Constant) and n not in docstrings)
+            if any(re.search(r"(?<!> )docs/\S+\.md", str(text.value)) for text in texts):
+                citing.append(name(file))
+    assert not citing
 
 
 @each_page
@@ -79,7 +101,7 @@ def test_api_page_lists_exactly_the_public_names():
 def test_plug_in_reference_is_current():
     page = (DOCS / "plugins.md").read_text(encoding="utf-8")
     assert page == render(), "Run: python docs/plugin_reference.py > docs/plugins.md"
-    assert "| `momentum_prev` | boolean | `false` |" in page  # an inherited setting
+    assert "- `momentum_prev: false`. " in page  # an inherited setting
     assert "`liars`" not in page  # an alias of an old release
 
 
@@ -143,9 +165,9 @@ def test_upgrading_page_lists_exactly_the_old_keys():
     }
 
 
-def test_readme_and_tutorial_give_the_same_short_reading_order():
-    (row,) = re.findall(r"^\| Read in this order .*", prose(ROOT / "README.md"), re.M)
-    order = re.findall(r"\(docs/(.+?)\)", row)
+def test_contents_and_tutorial_give_the_same_short_reading_order():
+    (row,) = re.findall(r"^\| Read in this order .*", prose(CONTENTS), re.M)
+    order = re.findall(r"\]\((.+?)\)", row)
     later = re.findall(r"^\d+\. \[.+?\]\((.+?)\)", prose(DOCS / "tutorial.md"), re.M)
     assert order == ["tutorial.md", *later]
     assert len(order) <= 10

@@ -83,7 +83,7 @@ class TransformsConfig(ConfigSection):
         description="Number of transformed outputs that may wait for the replay buffer. For "
         "files whose outputs are one box of less than 128 KiB, the default is 32. Many readers "
         "may exceed it; see "
-        "[leases](architecture.md#leases).",
+        "[leases](development/architecture.md#leases).",
     )
     timeout_s: Seconds = Field(
         20.0, description="Seconds before an unresponsive transform actor is replaced."
@@ -100,7 +100,7 @@ def _as_list(given: object) -> object:
 class ValidationConfig(ConfigSection):
     """Validation data: outputs that are never used for training.
 
-    Each output is a window of earlier simulation time, so the loss over all windows measures
+    They cover the whole simulated time, so the loss on each of them measures
     forgetting. The summary's `loss_first` and `loss_last` are validation losses.
     """
 
@@ -126,11 +126,11 @@ class ValidationConfig(ConfigSection):
         16, description="Maximum number of validation outputs kept, spread evenly over the run."
     )
     max_samples: Count = Field(
-        256, description="Maximum number of samples kept, divided equally among the windows."
+        256, description="Maximum number of samples kept, divided equally among those outputs."
     )
     evaluate_every: Steps = Field(50, description="Training steps between evaluations.")
     evaluate_samples: Count = Field(
-        64, description="Samples per evaluation during training, divided equally among the windows."
+        64, description="Samples per evaluation during training, divided equally among the outputs."
     )
     keep_best: bool = Field(
         False,
@@ -337,8 +337,8 @@ class LearnersConfig(ConfigSection):
     )
     threads: SmallCount | Literal["auto"] = Field(
         1,
-        description="Number of torch threads per learner. `auto` shares out this machine's cores "
-        "if the source is finished files, and is 1 beside a simulation.",
+        description="Number of torch threads per learner. `auto` shares out the cores that are "
+        "idle at the start if the source is finished files, and is 1 beside a simulation.",
     )
     deterministic: bool = Field(
         False,

@@ -1,4 +1,7 @@
-"""The description of a model's data that checkpoints and exports keep; see docs/formats.md."""
+"""The description of a model's data that checkpoints and exports keep.
+
+Its format is in docs/development/formats.md.
+"""
 
 from __future__ import annotations
 

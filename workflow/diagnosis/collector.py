@@ -1,7 +1,7 @@
 """Join the agents' reports and the run's own observations into snapshots.
 
 A snapshot holds only what had reached the driver at its time, so an analysis afterwards sees the
-same data as the live one. docs/formats.md lists its keys.
+same data as the live one. docs/development/formats.md lists its keys.
 """
 
 from __future__ import annotations

@@ -52,7 +52,8 @@ class BoxResult:
         predictions: The model's output for this iteration, by array name.
         truth: The observed target, if the actor is to return it.
         forecasts: Its output for `forecast_iteration`, the next one.
-        anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/formats.md.
+        anomaly: The box's anomaly score, made from `error` and `novelty`; see
+            docs/development/formats.md.
         vortex_score: That of the predicted clouds; see `workflow.scoring.scores.vortex_score`.
         latent: The latent vector of its cloud.
         member: The index of its ensemble member.

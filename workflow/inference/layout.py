@@ -1,4 +1,4 @@
-"""The variables and attributes of the output, as documented in docs/formats.md."""
+"""The variables and attributes of the output, as documented in docs/development/formats.md."""
 
 from __future__ import annotations
 

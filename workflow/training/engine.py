@@ -1,4 +1,4 @@
-"""The training loop. See docs/protocols.md.
+"""The training loop. See docs/development/protocols.md.
 
     plan a block -> the ranks run it -> review their reports -> commit the finished steps
 

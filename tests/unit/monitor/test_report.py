@@ -109,7 +109,7 @@ def test_every_metric_is_documented_and_can_be_parsed(evil_run):
     families = {family.name: family for family in text_string_to_metric_families(text)}
     names = {sample.name for family in families.values() for sample in family.samples}
     assert names <= set(METRICS)
-    page = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/development/formats.md").read_text()
     assert set(re.findall(r"`(billow_\w+)`", page)) == set(METRICS)
     (suspect,) = families["billow_suspect"].samples
     assert "<script>" in suspect.labels["learner"]
