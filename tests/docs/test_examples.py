@@ -146,7 +146,8 @@ def test_tutorial_shows_the_real_final_block(tutorial):
     varying = rf"{score}|in \d+ s, on .*|digest \w+|\d+ MB written"
     assert re.sub(varying, "", real) == re.sub(varying, "", shown)
     scores = [[float(value) for value in re.findall(score, text)] for text in (real, shown)]
-    assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.01)
+    # Processors round differently, which moves the error of a rollout between 0.018 and 0.031.
+    assert scores[0] == pytest.approx(scores[1], rel=0.2, abs=0.02)
 
 
 @pytest.mark.slow
