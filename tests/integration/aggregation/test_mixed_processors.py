@@ -22,9 +22,10 @@ from workflow.plugins import Call
 SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.01}"
 ADAM = "learners.optimizer={use: 'learners.optimizers:Adam', lr: 0.01}"
 SCHEDULE = "learners.schedule={use: 'learners.torch_optim:InverseSquareRoot'}"
+CPU = Path("/proc/cpuinfo").read_text()
 needs_avx512 = pytest.mark.skipif(
-    not (torch.backends.mkl.is_available() and "avx512f" in Path("/proc/cpuinfo").read_text()),
-    reason="an older processor is simulated by limiting MKL to AVX2",
+    not (torch.backends.mkl.is_available() and "avx512f" in CPU and "GenuineIntel" in CPU),
+    reason="an older processor is simulated by limiting MKL to AVX2, which acts only on Intel's",
 )
 
 

@@ -118,7 +118,8 @@ def events(name, folder="run"):
 def summary_like_the_cpus(*overrides, folder="run"):
     summary = json.loads(Path(folder, "summary.json").read_text())
     expected = billow.run("my.yaml", *overrides, out="cpu", inline=True).summary
-    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=0.02)
+    # The gradient of a bias before a batch norm is only rounding, which Adam amplifies.
+    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=0.05)
     assert (summary["weights_agree"], summary["steps_lost"], summary["suspects"]) == (True, 0, {})
     return summary
 

@@ -52,7 +52,7 @@ def test_the_doctor_takes_a_step_of_the_model_on_each_gpu(command, tmp_path):
     assert re.search(r"model: GPU 2 .*?: The dry run failed in the gradient: .*ECC error", said)
 
 
-def test_the_doctor_and_the_link_test_try_the_exchange_of_a_robust_rule(command, tmp_path):
+def test_the_doctor_and_the_run_try_the_exchange_of_a_robust_rule(command, tmp_path):
     config = waves_config(tmp_path) | {"reducer": {"rule": "median", "max_byzantine": 1}}
     config["learners"]["count"] = 3
     (tmp_path / "robust.yaml").write_text(json.dumps(config))
@@ -64,9 +64,8 @@ def test_the_doctor_and_the_link_test_try_the_exchange_of_a_robust_rule(command,
 
     words = "run", "robust.yaml", "limits.max_steps=3", "--plain", "--out", "run"
     assert "Using Gloo" in command(*words, STAND_IN_NCCL="only sums", **three)
-    tests = [e for e in read_journal(tmp_path / "run") if e["event"] == "reduce/link_test"]
-    assert tests
-    assert all(test["broken"] for test in tests)
+    groups = [e for e in read_journal(tmp_path / "run") if e["event"] == "reduce/group"]
+    assert (groups[-1]["step"], groups[-1]["scheme"]) == (0, "gloo_collective")
 
 
 def test_a_gpu_that_pytorch_cannot_use_ends_the_run(command):

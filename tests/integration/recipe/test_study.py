@@ -1,6 +1,7 @@
 """The config of `init` describes the study, and not the accidents of its sample."""
 
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -108,7 +109,13 @@ def test_a_generator_gives_a_parameter_study_that_runs_unedited(init, inline):
     ranges = {"speed": {"min": 1.5, "max": 2.5}, "drag": {"min": -5, "max": -3}}
     assert config["source"]["ensemble"]["parameters"] == ranges
     assert config["learners"]["model"]["network"]["extra_channels"] == 2
-    run = billow.run(config, *QUICK, out="run", inline=inline)
+    if inline:
+        billow.run(config, *QUICK, out="run", inline=True)
+    else:  # with a Ray of its own, as the session's has started in another folder
+        Path("study.yaml").write_text(yaml.safe_dump(config))
+        words = "run", "study.yaml", *QUICK, "--out", "run"
+        subprocess.run([sys.executable, "-m", "billow", *words], check=True)
+    run = billow.load_run("run")
     assert run.summary["training_steps"] == 3
     model, state = billow.load_model(run), np.sin(np.arange(24, dtype="f4"))[None, None]
     slow, fast = (model.rollout(state, 1, parameters={"speed": s, "drag": -4}) for s in (1.5, 2.5))

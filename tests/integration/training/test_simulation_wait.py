@@ -83,7 +83,7 @@ def test_the_solver_goes_on_during_a_pause(tmp_path, pause):
 def test_an_external_solver_that_waits_is_told_the_remedy(tmp_path, capsys):
     settings = config({"contact": str(tmp_path / "live.sst")})
     with solver(tmp_path, outputs=30, period_s=0):
-        run = billow.run(settings, "replay.batches_per_sample=20", inline=True, out=tmp_path / "a")
+        run = billow.run(settings, "replay.batches_per_sample=99", inline=True, out=tmp_path / "a")
     print_summary(run.summary, run.folder)
     assert main(["watch", str(run.folder), "--once"]) == 0
     assert capsys.readouterr().out.count("replay.stall_budget=0.05") >= 2
