@@ -30,7 +30,7 @@ class Augmenter:
     """Builds the batches of a replay shard; see `workflow.abilities.transform_abilities.Sampler`.
 
     Args:
-        transforms: The transforms. Their frames have only the arrays of a sample.
+        stages: The transforms. Their frames have only the arrays of a sample.
         normaliser: That of the run.
         history: The number of input frames of a time window.
         meshes: Whether the samples lie on meshes of any size.
