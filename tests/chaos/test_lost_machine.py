@@ -114,7 +114,7 @@ def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead
     first = frame_counts.command(folder, "run", config, "--out", folder, address, *options)
     subprocess.run(first, check=True)
     steps = workflow.load_run(folder).summary["training_steps"]
-    large_frames.write_config(tmp_path, 200)  # outlasts the 2 s in which the loss is counted
+    large_frames.write_config(tmp_path, 40)
     command = frame_counts.command(folder, "run", "--resume", folder, "--plain", address)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
         try:

@@ -21,6 +21,7 @@ from tests.support.plugins.large_frames import (
 from tests.support.runs import run_in
 from workflow.arrays import stored
 from workflow.cli import main
+from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.errors import CheckpointError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor
 from workflow.state.checkpoint import list_checkpoints, read_resume_state, verify_checkpoint
@@ -35,6 +36,7 @@ def chain(*stages):
 
 
 PATCH = chain(NEXT, {"use": f"{FIELDS}:Patch", "size": 16})
+LATE_PATCH = f"replay.augment=[{{use: '{FIELDS}:Patch', size: 16}}]"
 APPENDED = chain(NEXT, {"use": f"{FIELDS}:Parameters", "append_to": "input"}), f"{CHANNELS}=5"
 CASES = {
     "window": (),
@@ -196,10 +198,9 @@ def test_each_frame_is_moved_to_a_shard_before_replay_receives_it(train, monkeyp
     assert {*arrived.values()} == {0, 1}
 
 
-@pytest.mark.parametrize(
-    "settings", [(), (PATCH,), CASES["votes"]], ids=["window", "patch", "votes"]
-)
-def test_training_continues_without_the_frames_of_a_lost_machine(train, monkeypatch, settings):
+@pytest.fixture
+def losable(monkeypatch):
+    """Return a list that gets each stored frame, and a set for those whose machine has died."""
     shared, lost = [], set()
 
     def share(host, payload):
@@ -211,20 +212,58 @@ def test_training_continues_without_the_frames_of_a_lost_machine(train, monkeypa
             raise PayloadLost("its machine is gone")
         return [source.arrays for source in sources]
 
+    monkeypatch.setattr(InlineExecutor, "share", share)
+    monkeypatch.setattr(stored.LocalSource, "exists", lambda source: source not in lost)
+    monkeypatch.setattr(stored.LocalSource, "fetch", staticmethod(fetch))
+    return shared, lost
+
+
+@pytest.mark.parametrize(
+    "settings", [(), (PATCH,), CASES["votes"]], ids=["window", "patch", "votes"]
+)
+def test_training_continues_without_the_frames_of_a_lost_machine(
+    train, monkeypatch, losable, settings
+):
+    shared, lost = losable
+
     def lose_every_other_frame(run):
         if run.training.steps >= 5 and not lost:
             run.checkpointer.wait()
             lost.update(shared[::2])
 
-    monkeypatch.setattr(InlineExecutor, "share", share)
     monkeypatch.setattr(InlineExecutor, "nodes_lost", lambda host: int(bool(lost)))
-    monkeypatch.setattr(stored.LocalSource, "exists", lambda source: source not in lost)
-    monkeypatch.setattr(stored.LocalSource, "fetch", staticmethod(fetch))
     done = train(*settings, on_turn=lose_every_other_frame)
     assert done.summary["ledger_closed"], done.summary["ledger"]["open"]
     assert any("lost with" in reason for reason in done.summary["ledger"]["reasons"])
     assert done.summary["updates_skipped"] == 0
     verify_checkpoint(list_checkpoints(done.folder)[0])
+
+
+@pytest.mark.parametrize("limit", [7, "null"], ids=["stopped", "ended"])
+@pytest.mark.parametrize(
+    "settings", [(), (LATE_PATCH,), CASES["votes"]], ids=["window", "patch", "votes"]
+)
+def test_the_final_checkpoint_is_complete_if_a_lost_machine_was_not_counted_yet(
+    train, monkeypatch, losable, settings, limit
+):
+    shared, lost = losable
+    finish = Checkpointer.finish
+
+    def lose_frames_and_finish(checkpointer):
+        checkpointer.wait()
+        lost.update(shared[: len(shared) // 2])
+        finish(checkpointer)
+
+    monkeypatch.setattr(Checkpointer, "finish", lose_frames_and_finish)
+    no_earlier_one = "learners.checkpoint_every=1000"
+    done = train(*settings, no_earlier_one, "replay.reservoir=100", f"limits.max_steps={limit}")
+    assert done.summary["ledger_closed"], done.summary["ledger"]["open"]
+    assert done.events("sample/lost")
+    last = list_checkpoints(done.folder)[0]
+    verify_checkpoint(last)
+    arrays = read_resume_state(last).arrays
+    assert stored.pieces_in(array for name, array in arrays.items() if name.startswith("replay"))
+    assert stored.is_intact(arrays.values())
 
 
 def test_the_commands_after_a_run_read_its_frames(train, tmp_path, text):

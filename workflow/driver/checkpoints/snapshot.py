@@ -23,10 +23,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from workflow.arrays.stored import LOST
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.phase import Phase
-from workflow.errors import BillowError
+from workflow.errors import BillowError, PayloadLost
 from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
 from workflow.runtime.executor import ActorFuture, ActorHandle
@@ -106,6 +107,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
         self._refused = False  # the last checkpoint failed, and another attempt may succeed
+        self._lacked_frames = False  # that was because some were lost with their machine
         self.error = ""
 
     def due(self) -> bool:
@@ -139,6 +141,8 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         for _ in range(ATTEMPTS):  # a learner's weights may be wrong, or an actor died unnoticed
             if not self._can_take_final():
                 break
+            if self._lacked_frames:
+                self._discard_lost_frames()
             self._refused = False
             self._take(final=True)
             self._complete_snapshot()
@@ -252,11 +256,22 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         self._journal.write("checkpoint/refused", why=str(error))
         log.error("%s", error)
         self.error = str(error)
+        self._lacked_frames = isinstance(error.__cause__, PayloadLost)
+
+    def _discard_lost_frames(self) -> None:
+        """Remove the samples of a dead machine, which the executor counts only after a delay."""
+        self._lacked_frames = False
+        self._data.validator.windows.discard_lost()
+        self._feed.discard_damaged(LOST)
+        self._turn_until(lambda: not self._dispatcher.waits_for(self._feed.servers))
 
     def _complete_snapshot(self) -> None:
+        self._turn_until(lambda: self._snapshot is None)
+
+    def _turn_until(self, done: Callable[[], bool]) -> None:
         dispatcher = self._dispatcher
         until = dispatcher.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
-        while self._snapshot is not None and dispatcher.now() < until:
+        while not done() and dispatcher.now() < until:
             dispatcher.turn(TURN_S)
 
 

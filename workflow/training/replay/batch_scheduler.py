@@ -503,7 +503,7 @@ class BatchScheduler:
             self.redraw_lost(suspected=True)
 
     def discard_damaged(self, why: str = DAMAGED) -> None:
-        """After `load_state`, remove the samples and micro-batches that lack frames."""
+        """Remove the samples and micro-batches that lack frames, as after `load_state`."""
         self._requests.discard_lost(why)
         self.redraw_lost(suspected=True)
 

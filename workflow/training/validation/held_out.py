@@ -252,11 +252,12 @@ class HeldOutWindows:
         nodes_lost = executor.nodes_lost()
         if nodes_lost != self._nodes_lost:
             self._nodes_lost = nodes_lost
-            self._discard_lost()
+            self.discard_lost()
 
     collect = fetch_new  # the released name, which also takes its old keywords
 
-    def _discard_lost(self) -> None:
+    def discard_lost(self) -> None:
+        """Remove the samples whose stored frames are gone."""
         left = []
         for window in self._windows:
             intact = tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
@@ -403,7 +404,7 @@ class HeldOutWindows:
         self._offered = offered
         self.by_reference = stored.any_stored(data)
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
-        self._discard_lost()
+        self.discard_lost()
         return len(samples) - len(self.samples())
 
 
