@@ -85,6 +85,8 @@ def _of_rollouts(rollouts: RolloutVerdict | None) -> str:
         return f"; rollouts lose to {rollouts.loses.baseline} at step {rollouts.loses.steps}"
     if rollouts.wrong_sign:
         return "; a rollout gives a field the wrong sign"
-    if steps := rollouts.useful_steps:
-        return f"; rollouts beat it for {counted(steps, 'step')}"
-    return ""
+    if not (steps := rollouts.useful_steps):
+        return ""
+    if steps == rollouts.compared_steps:
+        return f"; rollouts beat it for the {counted(steps, 'step')} compared"
+    return f"; rollouts beat it for {counted(steps, 'step')}"

@@ -14,6 +14,7 @@ from workflow.monitor.previews.inversion_preview import SpectrumUnits, inversion
 from workflow.monitor.previews.rollout_film import EVENT, MAX_FRAMES, RolloutFilm
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.page.state import PageState
+from workflow.scoring.rollout_verdict import HorizonErrors, RolloutVerdict
 
 FIXTURES = Path(__file__).parents[2] / "released"
 
@@ -69,6 +70,22 @@ def test_a_poor_model_is_red_only_when_it_no_longer_learns(run, scores, over, to
     assert (news["headline"]["tone"], news["headline"]["steps"]) == (tone, max(scores))
     assert words in news["headline"]["verdict"]
     assert ("baselines" in news["alerts"]) == ("LOSES" in str(news["words"])) == (tone == "bad")
+
+
+@pytest.mark.parametrize(
+    ("errors", "words"),
+    [
+        ([0.1], "rollouts beat it for the 1 step compared."),
+        ([0.1, 0.2, 0.3], "rollouts beat it for the 3 steps compared."),
+        ([0.1, 0.2, 0.5], "rollouts beat it for 2 steps."),
+        ([0.1, 0.9, 0.9], "rollouts lose to persistence at step 2."),
+    ],
+)
+def test_the_verdict_tells_the_end_of_a_comparison_from_that_of_the_lead(run, errors, words):
+    horizons = [HorizonErrors(steps, error, 0.5, 1.0) for steps, error in enumerate(errors, 1)]
+    run.score(50, 0.1)
+    run.write("validation/rollout", step=50, verdict=RolloutVerdict.of_errors(horizons).to_stored())
+    assert run.news(over=True)["headline"]["verdict"].endswith(words)
 
 
 def test_the_ratio_shows_learning_that_a_harder_validation_set_hides(run):
