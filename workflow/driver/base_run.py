@@ -355,6 +355,7 @@ class BaseRun(ABC):
         )
         baselines = self.validator.baselines
         baselines.weights = self._cell_weights
+        self.validator.previews.channels = self._channels
         self.validator.previews.columns = self._cloud_columns
         self.validator.previews.spectrum_units = self._spectrum_units
         self.validator.rollouts.spacing = self._sample_spacing
@@ -399,8 +400,9 @@ class BaseRun(ABC):
         known = in_flight.ordered.windows.extremes if in_flight.ordered else {}
         return by_channel(known, in_flight.contract(), TARGET)
 
-    def _channels(self) -> list[str]:
-        return [channel.label for channel in self.ingest.in_flight.contract().channels([TARGET])]
+    def _channels(self, array: str = TARGET) -> list[str]:
+        described = self.ingest.in_flight.contract().arrays.get(array)
+        return [channel.label for channel in described.channels] if described else []
 
     def _fix_validation_samples(self) -> None:
         if self._fixed_set is not None:

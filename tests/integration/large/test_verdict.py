@@ -11,8 +11,10 @@ import billow
 from tests.integration.large import kit
 from tests.integration.pytorch import kit as waves
 from tests.integration.pytorch.kit import events, load
+from workflow.cli import main
 from workflow.cli.display.final_block import print_summary
 from workflow.evaluation.checkpoint_samples import whole_outputs
+from workflow.monitor.previews import rollout_film
 from workflow.page.state import PageState
 from workflow.state.checkpoint import list_checkpoints
 from workflow.training.validation import new_outputs, regions
@@ -108,6 +110,19 @@ def test_a_region_has_the_rollout_of_the_whole_grid_and_is_named(monkeypatch, is
     assert "about the cells y 92:108, x 94:110 of 200x204" in note
     assert_reported(own_errors(np.s_[:, 92:108, 94:110]))
     assert "the cells y 92:108" in events("learner/field")[-1]["label"]
+
+
+@pytest.mark.medium
+def test_the_pictures_of_a_vector_field_name_its_components(capsys):
+    with billow.Writer("flow.bp5") as writer:
+        for step, u in enumerate(kit.frames(24, (16, 16))):
+            writer.write(step, {"density": u, "v": (u**2, -u)})
+    assert main(["init", "--from", "flow.bp5"]) == 0
+    Path("flow.yaml").write_text(capsys.readouterr().out)
+    few_steps = "limits={steps_before_end: 5}", "learners.cooldown=false"
+    billow.run("flow.yaml", *few_steps, out="run", inline=True)
+    assert [event["name"] for event in events("learner/field")[-3:]] == ["density", "v/x", "v/y"]
+    assert events(rollout_film.EVENT)[-1]["name"] == "density"
 
 
 def dense():

@@ -80,7 +80,7 @@ class FieldPreview(Deferred):
     sample: Arrays
     normalisation: Normalisation
     history: int
-    fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
+    fields: Mapping[str, Sequence[str]]  # by array: its channels, or else its records
     label: str = ""
     axes: Sequence[str] = ()  # of the sample's box
     corner: Sequence[int] = ()  # see `field_previews`
@@ -214,6 +214,7 @@ class Previews:
 
     Attributes:
         method: The learner method to call, or "" if there are no previews.
+        channels: Returns the names of an array's channels, if they are known.
         columns: Returns those of the model's clouds.
         spectrum_units: Returns those of its spectra.
     """
@@ -232,6 +233,7 @@ class Previews:
         self._fields = fields
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
+        self.channels: Callable[[str], Sequence[str]] = lambda array: ()
         self.columns: Callable[[], CloudColumns] = lambda: MOMENTA
         self.spectrum_units: Callable[[], SpectrumUnits] = SpectrumUnits
         self.method = ""
@@ -274,7 +276,7 @@ class Previews:
             latest.arrays,
             normalisation,
             windows.history,
-            self._fields,
+            {name: self.channels(name) or records for name, records in self._fields.items()},
             label,
             latest.box.axes,
         )
