@@ -73,6 +73,9 @@ SECTIONS = {
 BRIEF = ("Assignments of boxes", "All-reduce", "Aggregation rules", "Voting", "Attacks")
 # A plug-in's entry leaves out the settings that it shares with this one.
 SIMILAR = {
+    "billow.loggers:WandB": "billow.loggers:MLflow",
+    "learners.optimizers:SGD": "learners.optimizers:Adam",
+    "learners.unet:UNet": "learners.gated_net:GatedNet",
     "producers.beams:CounterBeams": "producers.khi:KelvinHelmholtz",
     "transforms.channel_normaliser:ChannelNormaliser": "transforms.normalise:RunningNormaliser",
 }

@@ -111,9 +111,9 @@ class Supervised:
             batch is amplified up to 2.5 times, and the model learns to damp noise on it.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
             prediction keeps. That is the sum over the whole grid, and not over a training patch.
-        cell_sizes: For each axis, null or the relative sizes of its distinct cells, which then
-            weight that sum. A list of up to four gives the outermost cells at both ends, and the
-            others count 1: `[0.5]` is the trapezoidal rule, and `[0]` leaves out a ghost cell.
+        cell_sizes: For each axis, null or the relative sizes of its distinct cells, which weight
+            the sum of `conserved`. A list of up to four gives the outermost cells at both ends, and
+            the others count 1: `[0.5]` is the trapezoidal rule, and `[0]` leaves out a ghost cell.
         repeated: For each axis, how many cells at its end are copies of its first ones. That is 1
             for a repeated end point, and 2 for a periodic ghost cell on each side. The network gets
             the other cells, and the prediction has the copies again.
