@@ -31,7 +31,9 @@ def simulate(seed):
 class Network(torch.nn.Sequential):
     def __init__(self):
         nn = torch.nn
-        super().__init__(nn.Conv2d(2, 4, 3, padding=1), nn.BatchNorm2d(4), nn.Conv2d(4, 1, 1))
+        # The gradient of a bias before a batch norm is only rounding, which Adam amplifies.
+        first = nn.Conv2d(2, 4, 3, padding=1, bias=False)
+        super().__init__(first, nn.BatchNorm2d(4), nn.Conv2d(4, 1, 1))
 
     def forward(self, x):
         with open("devices", "a") as file:
@@ -118,8 +120,7 @@ def events(name, folder="run"):
 def summary_like_the_cpus(*overrides, folder="run"):
     summary = json.loads(Path(folder, "summary.json").read_text())
     expected = billow.run("my.yaml", *overrides, out="cpu", inline=True).summary
-    # The gradient of a bias before a batch norm is only rounding, which Adam amplifies.
-    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=0.05)
+    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=1e-3)
     assert (summary["weights_agree"], summary["steps_lost"], summary["suspects"]) == (True, 0, {})
     return summary
 
@@ -168,7 +169,7 @@ def test_the_recommended_rule_trains_over_nccl_and_survives_a_kill(command):
     command("run", "my.yaml", *robust, attack, "--out", "run")
     summary = json.loads(Path("run/summary.json").read_text())
     expected = billow.run("my.yaml", *robust, attack, out="cpu", inline=True).summary
-    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=0.02)
+    assert summary["loss_last"] == pytest.approx(expected["loss_last"], rel=1e-3)
     assert [(group["scheme"], group["plan"]) for group in events("reduce/group")] == [
         ("nccl", "direct")
     ]
