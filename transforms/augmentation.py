@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from transforms.fields import Patch
-from transforms.patches import DomainPatch
+from transforms.patches import WALL_SHARE, DomainPatch
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import context_of, without_context
 from workflow.abilities.network_traits import NetworkTraits
@@ -52,14 +52,16 @@ class Augmenter:
         repeated: Sequence[int] = (),
     ) -> None:
         self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
+        self._scoring_stages = [*self._stages]  # a score must not favour the walls
         patches = [(i, stage) for i, stage in enumerate(stages) if type(stage) is Patch]
         self.cuts_domain = traits is not None and len(patches) == 1
         if traits is not None and self.cuts_domain:
             ((i, patch),) = patches
             is_last = i == len(stages) - 1
-            self._stages[i] = DomainPatch(
+            self._scoring_stages[i] = even = DomainPatch(
                 size=patch.size, traits=traits, keeps_sides=is_last, repeated=(*repeated,)
             )
+            self._stages[i] = replace(even, wall_share=WALL_SHARE)
         self._normaliser = normaliser
         self._history = history
         self._meshes = meshes
@@ -105,7 +107,7 @@ class Augmenter:
         for _ in range(ATTEMPTS):
             frame = whole
             rim = {}  # which is no field, so the later stages do not get it
-            for stage in self._stages:
+            for stage in self._scoring_stages if only_sizes else self._stages:
                 result = _applied(stage, frame, rng)
                 if RIM in result.arrays:
                     rim = {RIM: np.tile(result.arrays[RIM], (steps, 1) if steps > 1 else 1)}

@@ -13,6 +13,7 @@ from workflow.types import Array, Frame
 
 WIDEST_RIM = 10  # a patch is at least so many times as wide
 USUAL_REACH = 11  # of a network that declares none
+WALL_SHARE = 0.4  # of the training patches
 
 
 def rim_width(side: int, reach: float | None) -> int:
@@ -29,6 +30,8 @@ class DomainPatch(Patch):
         keeps_sides: Whether no later transform can mirror the patch. Otherwise it is unknown at
             which side a wall ends up, so only periodic axes get a rim.
         repeated: The cells at the end of each axis that are copies, which a seam leaves out.
+        wall_share: Of the patches, which are moved to a wall. Walls have their own dynamics but
+            few of the cells, and a long rollout diverges there first.
     """
 
     keeps_references = True
@@ -36,29 +39,43 @@ class DomainPatch(Patch):
     traits: NetworkTraits
     keeps_sides: bool = True
     repeated: tuple[int, ...] = ()
+    wall_share: float = 0.0
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         grid, size = self._layout(frame)
         wraps = self.traits.periodic_axes(len(grid))
         copies = self.repeated or [0] * len(grid)
-        drawn = map(self._draw, grid, size, wraps, copies, [rng] * len(grid))
-        cells, rims = zip(*drawn, strict=True)
+        firsts = [*map(self._draw_first, grid, size, wraps, copies, [rng] * len(grid))]
+        walled = [axis for axis, side in enumerate(size) if side < grid[axis] and not wraps[axis]]
+        if walled and self.wall_share and rng.random() < self.wall_share:
+            axis = rng.choice(walled)
+            firsts[axis] = rng.choice([0, grid[axis] - size[axis]])
+        cells, rims = zip(*map(self._span, firsts, grid, size, wraps, copies), strict=True)
         patch = self._cut(frame, grid, cells)
         if size == grid:
             return patch
         fractions = np.divide(rims, np.c_[size, size]).ravel()
         return replace(patch, arrays={**patch.arrays, RIM: fractions})
 
-    def _draw(
+    def _rim(self, side: int, wraps: bool) -> int:
+        return rim_width(side, self.traits.reach) if wraps or self.keeps_sides else 0
+
+    def _draw_first(
         self, length: int, side: int, wraps: bool, copies: int, rng: np.random.Generator
+    ) -> int:
+        """Return the first cell along one axis, so that all cells are scored about as often."""
+        if side == length:
+            return 0
+        if wraps:
+            return int(rng.integers(length - copies))
+        rim = self._rim(side, wraps)
+        return int(np.clip(rng.integers(1 - side + rim, length - rim), 0, length - side))
+
+    def _span(
+        self, first: int, length: int, side: int, wraps: bool, copies: int
     ) -> tuple[Array, tuple[int, int]]:
         """Return the cells along one axis, and the rim at both of its sides."""
-        if side == length:
-            return np.arange(length), (0, 0)
-        rim = rim_width(side, self.traits.reach) if wraps or self.keeps_sides else 0
-        if wraps:
-            period = length - copies
-            return (rng.integers(period) + np.arange(side)) % period, (rim, rim)
-        # One that overhangs a wall moves back inside, so that the walls are not seen less.
-        first = int(np.clip(rng.integers(1 - side + rim, length - rim), 0, length - side))
-        return first + np.arange(side), (rim * (first > 0), rim * (first < length - side))
+        cells, rim = first + np.arange(side), self._rim(side, wraps)
+        if wraps and side < length:
+            return cells % (length - copies), (rim, rim)
+        return cells, (rim * (first > 0), rim * (first < length - side))

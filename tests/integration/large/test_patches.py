@@ -16,6 +16,7 @@ from tests.integration.large import kit
 from tests.integration.pytorch.kit import events, load, torchscript
 from transforms.augmentation import Augmenter
 from transforms.fields import Patch
+from transforms.patches import WALL_SHARE
 from workflow.abilities.patches import RIM, inside_rim
 from workflow.cli.app import main
 from workflow.driver.launch import load_plan
@@ -24,6 +25,7 @@ from workflow.driver.planning.plan import with_behaviour
 from workflow.errors import ConfigError
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
+from workflow.types import Box, Sample
 
 
 def draw(arrays, size, count, *later, reach=3, periodic=(False, True)):
@@ -43,8 +45,30 @@ def test_patches_cross_the_seam_and_have_no_rim_at_a_wall():
         assert (20 * rim).round().tolist() == [2 * (y[0, 0] > 0), 2 * (y[-1, 0] < 39), 2, 2]
         inside = inside_rim(rim, (20, 20))
         trained[y[inside], x[inside]] += 1
-    assert trained.min() > 0.5 * np.median(trained)
+    assert trained.min() > 0.3 * np.median(trained)
     assert np.ptp(trained.sum(axis=0)) < 0.25 * trained.sum(axis=0).mean()
+
+
+@pytest.mark.parametrize("periodic", [(False, True), (False, False), (True, True)])
+def test_training_favours_the_walls_and_scores_do_not(periodic):
+    places = {"target": np.indices((400, 400), np.float32)}
+    traits = billow.NetworkTraits(reach=3, periodic=periodic)
+    sampler = Augmenter([Patch(size=10)], normaliser=None, history=0, traits=traits)
+    box = Box(index=0, offset=(0, 0), extent=(400, 400))
+    outputs = [
+        Sample(stream="s", iteration=i, time_s=0.0, box=box, arrays=places) for i in range(600)
+    ]
+    scored = np.array([sampler.cut(output).arrays["target"] for output in outputs])
+    trained = draw(places, 10, 600, periodic=periodic)["target"]
+
+    def share_at_each_side(patches):
+        corners = patches[:, :, 0, 0]
+        return np.stack([corners == 0, corners == 390], axis=-1).mean(axis=0)
+
+    walls = np.logical_not([periodic, periodic]).T
+    assert share_at_each_side(scored).max() < 0.05
+    expected = walls * WALL_SHARE / max(1, walls.sum())
+    np.testing.assert_allclose(share_at_each_side(trained), expected, atol=0.06)
 
 
 def test_a_wall_that_a_later_transform_may_mirror_keeps_its_axis_without_a_rim():
