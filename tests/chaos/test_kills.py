@@ -211,6 +211,7 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
 
 @pytest.mark.slow
 def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, reference_run, moment):
+    moment += 10  # past the first validation, which may take longer than this run lasts
     finished = run_small(
         *LONGER,
         "learners.count=3",
