@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -35,6 +35,12 @@ def refuse(*_):
     raise OSError(errno.ENOSYS, "Function not implemented")
 fcntl.lockf = fcntl.flock = refuse
 """
+SLOW_BROADCAST = """
+int MPI_Bcast(void *data, int count, MPI_Datatype type, int root, MPI_Comm ranks) {
+  usleep(250000);
+  return PMPI_Bcast(data, count, type, root, ranks);
+}
+"""
 
 
 @dataclass(frozen=True)
@@ -51,15 +57,15 @@ class Solver:
         assert (folder / "result").read_text() == self.result
 
 
-def compile_example(folder):
+def compile_example(folder, outputs=OUTPUTS, more=""):
     if not PREFIX:
         pytest.skip("needs BILLOW_MPI_PREFIX")
     shutil.copy(EXAMPLES / "Makefile", folder)
-    (folder / "heat.cpp").write_text(paced_example(EXAMPLES / "heat.cpp"))
+    (folder / "heat.cpp").write_text(paced_example(EXAMPLES / "heat.cpp") + more)
     subprocess.run(
         ["make", "heat_cpp", f"PREFIX={PREFIX}"], cwd=folder, env=ENVIRONMENT, check=True
     )
-    words = (2, folder / "heat_cpp", "state", "SST", OUTPUTS)
+    words = (2, folder / "heat_cpp", "state", "SST", outputs)
     return lambda place: start_in(place, "solver", *words, command=MPIRUN, env=ENVIRONMENT)
 
 
@@ -181,6 +187,18 @@ def test_a_run_that_never_connects_releases_a_solver_that_opens_its_stream(
         with start_in(folder, "billow", "run", *words, "--inline") as run:
             assert run.wait(90) == EXIT_CODES[ending], run.output()
         solver.assert_finishes(process, folder)
+
+
+def test_a_reader_that_leaves_during_an_output_does_not_block_an_mpi_solver(tmp_path):
+    """Rank 0 broadcasts the readers' states in each output, and then restores them from that."""
+    with compile_example(tmp_path, 6, SLOW_BROADCAST)(tmp_path) as process:
+        reader = streams.open_reader("sst", tmp_path / "state.sst", name="leaving", apart=True)
+        with closing(reader):
+            wait_until((tmp_path / "at-1").exists, process)
+            time.sleep(0.05)
+            reader._helper._channel.close()  # on a busy machine, the kill follows much later
+            assert process.wait(30) == 0, process.output()
+            assert not [*(tmp_path / "state.readers").iterdir()]
 
 
 def test_a_run_in_a_batch_job_stays_while_its_end_would_crash_the_solver(solver, tmp_path):

@@ -2,8 +2,8 @@
 
 A writer admits readers at the end of a step. With ADIOS2 2.12.1, a reader that dies while waiting
 for admission makes the writer's next step segfault. Actors can be killed at any time, so a detached
-helper waits on their behalf. If its owner dies first, it waits for admission, disconnects cleanly
-and exits. After admission it dies with its owner.
+helper waits on their behalf. If its owner dies first, it waits for admission and then exits. After
+admission it dies with its owner.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class ProxyReader:
 
     Raises:
         StreamTimeout: No writer appeared within `deadline_s`, or a timed admission took longer.
-            The helper process then keeps waiting, and disconnects cleanly once it is admitted.
+            The helper process then keeps waiting, and exits once it is admitted.
     """
 
     written_s = math.nan  # only archives know when an iteration was recorded

@@ -76,6 +76,7 @@ class ReaderService(Service):
 
         self._reader_class = AdiosReader
         self._reader: AdiosReader | None = None
+        self._status_file: ReaderStatusFile | None = None
         self._held: Iteration | None = None
         self._last_records: Sequence[str] | None = None  # of the last call, if it read all boxes
         self._expected_records: Sequence[str] | None = None  # the same, of the last iteration
@@ -84,6 +85,7 @@ class ReaderService(Service):
 
     def open(self, setup: ReaderSetup) -> ReaderReport[None]:
         """Wait until the writer admits this reader."""
+        self._status_file = setup.status_file
         self._reader = self._reader_class(
             "SST",
             setup.path,
@@ -191,5 +193,10 @@ class ReaderService(Service):
         raise error  # ends the process, so that the run replaces its owner
 
     def disconnect(self) -> None:
-        if self._reader is not None:
-            self._reader.close()
+        """Leave the stream open, so that the end of this process drops the connection.
+
+        A writer of ADIOS2 2.12.1 can forget a Close that arrives during its EndStep, and then waits
+        for that reader forever. It notices a dropped connection again two seconds later.
+        """
+        if self._status_file is not None:
+            self._status_file.remove()
