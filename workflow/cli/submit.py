@@ -212,6 +212,7 @@ def _nothing_to_run(
 ) -> bool:
     from workflow.driver.checkpoints.continuation import describe_finished, finished_summary
 
+    config = plan.config if plan else config  # as in the run's folder
     summary = finished_summary(folder, config, iterations=plan.iterations if plan else None)
     if summary is None:
         return False

@@ -246,7 +246,19 @@ def dump_config(config: Config, *, complete: bool = False) -> str:
     Unless it is `complete`, it omits the defaults that adapt to the machine.
     """
     omitted = set() if complete else LearnersConfig.ADAPTIVE - config.learners.model_fields_set
-    values = config.model_dump(mode="json", exclude={"learners": omitted})
+    return _dump_values(config.model_dump(mode="json", exclude={"learners": omitted}))
+
+
+def dump_given(config: Config) -> str:
+    """Return the keys that were set, for a config that another process has yet to plan.
+
+    A default that is written out counts as the user's choice. The plan could then not replace it
+    with that of the transforms, such as their normaliser.
+    """
+    return _dump_values(config.model_dump(mode="json", exclude_unset=True))
+
+
+def _dump_values(values: dict[str, Any]) -> str:
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
             field.set(str(Path(field.value).absolute()))

@@ -1,7 +1,7 @@
 """The files of a submitted job, and the interface of its scheduler.
 
 job/manifest.json   format version, scheduler, job ID, and the address of a Ray job server
-job/config.yaml     the config as submitted, with overrides applied
+job/config.yaml     the keys that the submitted config and its overrides set
 job/job.sbatch      the Slurm script
 job/with_host.sh    what that script starts a container with
 job/code.json       digests of the user's code at the submission to Slurm
@@ -58,12 +58,12 @@ class Job(Protocol):
 
 def write_job(folder: Path, config: Config) -> None:
     """Store the config, so that later edits do not affect a queued or requeued job."""
-    from workflow.config.loader import dump_config  # `billow status` does without pydantic
+    from workflow.config.loader import dump_given  # `billow status` does without pydantic
 
     try:
         (folder / "journal").mkdir(parents=True, exist_ok=True)
         (folder / CONFIG).parent.mkdir(exist_ok=True)
-        (folder / CONFIG).write_text(dump_config(config))
+        (folder / CONFIG).write_text(dump_given(config))
         for stale in (EXIT_CODE, CANCEL, SIMULATION_EXIT_CODE):
             (folder / stale).unlink(missing_ok=True)
         if not (folder / MANIFEST).exists():

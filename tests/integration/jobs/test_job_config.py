@@ -1,0 +1,40 @@
+"""A submitted config trains as it does under `billow run`."""
+
+from pathlib import Path
+
+import pytest
+
+import billow
+from tests.integration.large import kit
+from workflow.config.loader import dump_config, load_config
+from workflow.driver.launch import load_plan
+from workflow.jobs import job
+from workflow.suggestion.inventory import take_inventory
+from workflow.suggestion.suggest import suggest_config
+
+CONFIGS = Path(billow.__file__).parents[1] / "configs"
+
+
+def plan_of_job(config, folder):
+    job.write_job(folder, load_config(config))
+    return load_plan(folder / job.CONFIG)
+
+
+@pytest.mark.parametrize("config", sorted(CONFIGS.glob("*.yaml")), ids=lambda path: path.stem)
+def test_the_job_of_a_shipped_config_has_the_same_plan(config, tmp_path):
+    submitted = plan_of_job(config, tmp_path / "run")
+    assert dump_config(submitted.config) == dump_config(load_plan(config).config)
+
+
+@pytest.mark.parametrize("overrides", [(), ("transforms.normaliser=null",)])
+def test_the_job_of_a_generated_config_has_the_defaults_of_its_transforms(overrides, tmp_path):
+    with billow.Writer(tmp_path / "sample.bp5") as writer:
+        for step, fields in enumerate(kit.simulate(40)):
+            writer.write(step, fields)
+    file = tmp_path / "my.yaml"
+    file.write_text(suggest_config(take_inventory(tmp_path / "sample.bp5")))
+    config = load_config(file, *overrides)
+
+    submitted = plan_of_job(config, tmp_path / "run")
+    assert dump_config(submitted.config) == dump_config(load_plan(config).config)
+    assert (submitted.normaliser is None) == bool(overrides)
