@@ -240,12 +240,12 @@ def _refuse_other_file(path: Path) -> None:
         )
 
 
-def dump_config(config: Config, *, complete: bool = False) -> str:
+def dump_config(config: Config) -> str:
     """Return a run folder's config.yaml: the keys with their defaults, and absolute source paths.
 
-    Unless it is `complete`, it omits the defaults that adapt to the machine.
+    It omits the defaults that adapt to the machine.
     """
-    omitted = set() if complete else LearnersConfig.ADAPTIVE - config.learners.model_fields_set
+    omitted = LearnersConfig.ADAPTIVE - config.learners.model_fields_set
     return _dump_values(config.model_dump(mode="json", exclude={"learners": omitted}))
 
 
