@@ -35,7 +35,9 @@ def draw(arrays, size, count, *later, reach=3, periodic=(False, True)):
     return sampler(raw, {}, np.random.default_rng(0))
 
 
-def test_patches_cross_the_seam_and_have_no_rim_at_a_wall():
+@pytest.mark.parametrize(("wall_share", "least"), [(0.0, 0.5), (WALL_SHARE, 0.3)])
+def test_patches_cross_the_seam_and_have_no_rim_at_a_wall(wall_share, least, monkeypatch):
+    monkeypatch.setattr("transforms.augmentation.WALL_SHARE", wall_share)
     places = np.indices((40, 50), np.float32)
     batch = draw({"target": places}, 20, 2000)
     trained = np.zeros((40, 50))
@@ -45,7 +47,7 @@ def test_patches_cross_the_seam_and_have_no_rim_at_a_wall():
         assert (20 * rim).round().tolist() == [2 * (y[0, 0] > 0), 2 * (y[-1, 0] < 39), 2, 2]
         inside = inside_rim(rim, (20, 20))
         trained[y[inside], x[inside]] += 1
-    assert trained.min() > 0.3 * np.median(trained)
+    assert trained.min() > least * np.median(trained)
     assert np.ptp(trained.sum(axis=0)) < 0.25 * trained.sum(axis=0).mean()
 
 
