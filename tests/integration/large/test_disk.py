@@ -1,6 +1,7 @@
 """Periodic checkpoints keep to their budget, a stop saves everything, and a crash is counted."""
 
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,24 @@ def test_only_the_last_checkpoint_exceeds_the_budget(size, more, capsys):
     assert run.summary["checkpoint_bytes"] == pytest.approx(bytes_in([final, *periodic]), rel=0.03)
     print_summary(run.summary, run.folder)
     assert "31 MB streamed, " in capsys.readouterr().out
+
+
+def test_a_checkpoint_that_overlaps_the_last_weights_counts_once(monkeypatch):
+    put, both_threads, met = checkpoint._put, threading.Barrier(2, timeout=30), []
+
+    def put_together(torn, final):
+        overlaps = final.name == "step-000020" or torn.name.startswith(checkpoint.FIRST)
+        if overlaps:
+            both_threads.wait()
+        put(torn, final)
+        if overlaps:
+            met.append(both_threads.wait())
+
+    monkeypatch.setattr(checkpoint, "_put", put_together)
+    run = train(KEEP_ALL, "limits.max_steps=23")
+    assert len(met) == 2
+    on_disk = bytes_in(list_checkpoints(run.folder))
+    assert run.summary["checkpoint_bytes"] == pytest.approx(on_disk, abs=FRAME_BYTES / 4)
 
 
 def test_the_budget_holds_without_hard_links(monkeypatch):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import re
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -21,7 +22,7 @@ from workflow.arrays import stored
 from workflow.arrays.digests import digest_of
 from workflow.arrays.stored import Piece
 from workflow.errors import DataError
-from workflow.state.checkpoint import FOLDER, ResumeState
+from workflow.state.checkpoint import FOLDER, ResumeState, checkpoint_path
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.types import Array
@@ -46,11 +47,12 @@ class CheckpointBudget:
     """
 
     def __init__(self, folder: Path, share: float | None, read_bytes: Callable[[], int]) -> None:
-        self._folder = folder / FOLDER
+        self._folder = folder
         self._share = share
         self._read_bytes = read_bytes
         self._read_before = read_bytes()
         self._written_before = _written_earlier(folder)
+        self._adding = threading.Lock()
         self.written_bytes = 0
 
     @property
@@ -59,22 +61,19 @@ class CheckpointBudget:
         return self._written_before + self.written_bytes
 
     @contextmanager
-    def counting(self) -> Iterator[None]:
-        """Count the files that are created meanwhile. A link to an earlier one is none."""
-        before = self._sizes()
+    def counting(self, step: int) -> Iterator[None]:
+        """Count the files that the checkpoint of a step gains. A link to an earlier one is none.
+
+        Another thread may write and count another step meanwhile.
+        """
+        before = _sizes(self._folder / FOLDER)
         try:
             yield
         finally:
-            new = (size for file, size in self._sizes().items() if file not in before)
-            self.written_bytes += sum(new)
-
-    def _sizes(self) -> dict[tuple[int, int], int]:
-        sizes = {}
-        with suppress(OSError):  # the checkpoint reports what is wrong with the folder
-            for file in filter(Path.is_file, self._folder.glob("step-*/**/*")):
-                status = file.stat()
-                sizes[status.st_ino, status.st_mtime_ns] = status.st_size
-        return sizes
+            after = _sizes(checkpoint_path(self._folder, step))
+            new_bytes = sum(size for file, size in after.items() if file not in before)
+            with self._adding:
+                self.written_bytes += new_bytes
 
     def limit(self, rest: ResumeState, state: Mapping[str, Array]) -> ResumeState:
         """Return the resume state of a periodic checkpoint that has a learner's `state`."""
@@ -89,6 +88,16 @@ class CheckpointBudget:
         allowed = self._share * (self._read_bytes() - self._read_before)
         room_bytes = allowed - self.written_bytes - sum(array.nbytes for array in fixed)
         return replace(rest, arrays=arrays, choose=partial(_choose, arrays, room_bytes))
+
+
+def _sizes(folder: Path) -> dict[tuple[int, int], int]:
+    """Return the sizes of the files below a folder, under keys that their links share."""
+    sizes = {}
+    with suppress(OSError):  # the checkpoint reports what is wrong with the folder
+        for file in filter(Path.is_file, folder.rglob("*")):
+            status = file.stat()
+            sizes[status.st_ino, status.st_mtime_ns] = status.st_size
+    return sizes
 
 
 def _written_earlier(folder: Path) -> int:

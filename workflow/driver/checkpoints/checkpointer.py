@@ -243,7 +243,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self.storage.await_folder()
         try:
             self.storage.require_folder()
-            with self.budget.counting():
+            with self.budget.counting(weights.step):
                 path = write(self._folder / "checkpoints")
         except CheckpointError as e:
             self._refuse(e)
@@ -290,7 +290,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 if results[DIGEST] == digest_of_weights(weights.state):
                     losses = self._validation.after_failure(source.node, weights.moments)
                     verdict = checkpoint_verdict(losses)
-        with suppress(OnlyWeightsSaved), self.budget.counting():
+        with suppress(OnlyWeightsSaved), self.budget.counting(weights.step):
             write_checkpoint(
                 self._folder / "checkpoints",
                 step=weights.step,
@@ -527,12 +527,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if model_error is not None:
             raise model_error
 
-    def _write_checkpoint(self, **contents: Any) -> Path:
+    def _write_checkpoint(self, *, step: int, **contents: Any) -> Path:
         """Call `write_checkpoint`, and note whether the weights are on disk."""
         try:
             self.storage.require_folder()
-            with self.budget.counting():
-                path = write_checkpoint(self._folder / "checkpoints", **contents)
+            with self.budget.counting(step):
+                path = write_checkpoint(self._folder / "checkpoints", step=step, **contents)
         except OnlyWeightsSaved:
             self.storage.note_success()
             raise
