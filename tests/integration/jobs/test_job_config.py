@@ -1,11 +1,13 @@
 """A submitted config trains as it does under `billow run`."""
 
+import json
 from pathlib import Path
 
 import pytest
 
 import billow
 from tests.integration.large import kit
+from workflow.cli import main
 from workflow.config.loader import dump_config, load_config
 from workflow.driver.launch import load_plan
 from workflow.jobs import job
@@ -38,3 +40,16 @@ def test_the_job_of_a_generated_config_has_the_defaults_of_its_transforms(overri
     submitted = plan_of_job(config, tmp_path / "run")
     assert dump_config(submitted.config) == dump_config(load_plan(config).config)
     assert (submitted.normaliser is None) == bool(overrides)
+
+
+@pytest.mark.medium
+def test_a_finished_run_with_defaults_from_its_transforms_is_not_submitted_again(tmp_path, capsys):
+    config = kit.config(outputs=30)
+    del config["validation"]
+    file, folder = tmp_path / "my.yaml", tmp_path / "run"
+    file.write_text(json.dumps(config))
+    billow.run(file, out=folder, inline=True)
+    assert load_config(folder / "config.yaml").validation != load_config(file).validation
+
+    assert main(["submit", str(file), "--slurm", f"--out={folder}", "--continue"]) == 0
+    assert "Nothing was submitted" in capsys.readouterr().out
