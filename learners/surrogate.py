@@ -482,12 +482,13 @@ def _count(draws: int) -> range:
 # ---------------------------------------------------------------- export and load
 
 
-def export(place: Path, out: Path) -> dict[str, Any]:
+def export(place: Path, out: Path, *, allow_changed_code: bool = False) -> dict[str, Any]:
     """Export a checkpoint as one safetensors file.
 
     Args:
         place: A checkpoint, or a run folder whose best or newest valid checkpoint is used.
         out: File to write.
+        allow_changed_code: Only warn if the model is no longer the trained one.
 
     Returns:
         The header: plug-in specs (model, normaliser, transforms), array shapes and units, parameter
@@ -499,7 +500,7 @@ def export(place: Path, out: Path) -> dict[str, Any]:
     """
     check_new_path(out)
     checkpoint, arrays, about = contents(place)
-    verify_contents(arrays, about, checkpoint)
+    verify_contents(arrays, about, checkpoint, allow_changed_code)
     write_file(out, serialise(with_few_examples(arrays), about))
     return about
 
@@ -529,10 +530,13 @@ def with_few_examples(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return {**arrays, **{key: array[:count] for key, array in examples.items()}}
 
 
-def verify_contents(arrays: Mapping[str, Array], about: Mapping[str, Any], where: object) -> None:
-    """Warn if the model of `contents`, or one of its transforms, is not the trained one."""
-    verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
-    plugin_code.warn_of_changed_transforms(about)
+def verify_contents(
+    arrays: Mapping[str, Array], about: Mapping[str, Any], where: object, allow_changed_code: bool
+) -> None:
+    """Refuse the model of `contents` if it, or one of its transforms, is not the trained one."""
+    with plugin_code.changed_code(allowed=allow_changed_code):
+        verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
+        plugin_code.verify_definitions(about, plugin_code.TRANSFORMS)
 
 
 def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:
@@ -571,9 +575,13 @@ def require_onnx(*more: str) -> None:
 
 @as_guest()
 def load(
-    path: str | os.PathLike[str], *, trust: str | tuple[str, ...] = (), device: Device = None
+    path: str | os.PathLike[str],
+    *,
+    trust: str | tuple[str, ...] = (),
+    device: Device = None,
+    allow_changed_code: bool = False,
 ) -> Surrogate:
-    """Load a trained model, and warn if it no longer computes what it did.
+    """Load a trained model, unless it no longer computes what it did.
 
     Args:
         path: A safetensors or ONNX file of `billow export`, a checkpoint, or a run folder. The run
@@ -582,16 +590,30 @@ def load(
             runs their code, so list only packages that you trust.
         device: Where the network computes, such as "cpu" or "cuda:1". By default that is the GPU,
             if there is one. An ONNX graph always runs on the CPU.
+        allow_changed_code: Only warn if the code of the model or of its transforms has changed.
 
     Raises:
-        CheckpointError: The file is not a valid export, the folder has no checkpoint yet, or
-            either names an untrusted plug-in.
+        CheckpointError: The file is not a valid export, the folder has no checkpoint yet, either
+            names an untrusted plug-in, or the code has changed since the training.
     """
     path = Path(path)
+    checking = partial(
+        plugin_code.changed_code, allowed=allow_changed_code, option="allow_changed_code=True"
+    )
+
+    def check(model: Any, network: nn.Module, about: Mapping[str, Any], where: object) -> None:
+        with checking():
+            verify(model, network, about, where)
+
     if path.is_dir():
-        return RunFollower(path.absolute(), trust, device).latest()
-    model = load_checked(path, trust, verify, device)
-    vars(model)["trust"] = plugins.package_names(trust)  # that of an ONNX file cannot be replaced
+        model = RunFollower(path.absolute(), trust, device).latest()
+        check(model.model, model.network, model.about, path)  # later weights have the same code
+    else:
+        model = load_checked(path, trust, check, device)
+        vars(model)["trust"] = plugins.package_names(trust)  # `replace` fails for an ONNX file
+    if trust:  # otherwise it cannot call the user's transforms or normaliser
+        with checking():
+            plugin_code.verify_definitions(model.about, plugin_code.TRANSFORMS)
     return model
 
 
@@ -603,8 +625,7 @@ class RunFollower:
         self._trust = trust
         self._seen = list_checkpoints(place)[:1]
         self._device = device
-        model = self._model = self._load()
-        verify(model.model, model.network, model.about, place)  # later weights have the same code
+        self._model = self._load()
 
     def latest(self) -> Surrogate:
         """Return the current model. A checkpoint that cannot be read leaves the earlier one."""

@@ -18,6 +18,7 @@
     │   └── NonFiniteLoss           the loss or its gradient is NaN or infinite in every step
     ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
     └── CheckpointError             a checkpoint is missing, corrupt, incompatible or unwritable
+        └── ChangedCode             its model no longer has the code of its training
 
 Messages say what is wrong, where, and what to do. Exceptions from a third-party engine are
 translated in the module that wraps the engine.
@@ -135,3 +136,7 @@ class RunFailed(BillowError):
 
 class CheckpointError(BillowError):
     """A checkpoint is missing, corrupt or incompatible, or cannot be written."""
+
+
+class ChangedCode(CheckpointError):
+    """The code of a model or of its transforms is no longer that of its training."""

@@ -35,7 +35,7 @@ from workflow.errors import CheckpointError, DataError
 from workflow.process.recipes import channel_scale
 from workflow.protocols import Transform
 from workflow.scoring.scores import vortex_score
-from workflow.state.plugin_code import warn_of_changed_transforms
+from workflow.state.plugin_code import TRANSFORMS, verify_definitions
 from workflow.types import Array
 from workflow.windows.rollout import Memory
 
@@ -128,11 +128,11 @@ class Predictor:
         self.contract = self._surrogate.contract
 
     def verify(self, where: object) -> None:
-        """Warn if the model or its transforms are not those of the training. A graph stays."""
-        if "onnx" not in self.about:
+        """Raise ChangedCode unless the model and its transforms are those of the training."""
+        if "onnx" not in self.about:  # a graph does not depend on the code
             verify(self._surrogate.model, self._surrogate.network, self.about, where)
         self.chain()  # loads their files
-        warn_of_changed_transforms(self.about)
+        verify_definitions(self.about, TRANSFORMS)
 
     def surrogate(self) -> surrogate.Surrogate:
         """Return the model; raise CheckpointError if its code is not trusted."""

@@ -2,7 +2,8 @@
 
 Both are computed on the CPU, on a copy of the network. A large field is cut to a corner, and a
 large array is rebuilt from a few of its values, so that the check takes a few kilobytes. A network
-that is too slow for a CPU is checked only up to the layer that it reaches in time.
+that is too slow for a CPU is checked only up to the layer that it reaches in time. Where the check
+is partial or missing, the definitions of the user's code are compared as well.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import base64
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
@@ -34,7 +35,7 @@ from learners.supervised import Supervised
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import Predicts, supports
-from workflow.errors import CheckpointError
+from workflow.errors import ChangedCode, CheckpointError
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.streams.global_state import GlobalState
@@ -97,17 +98,26 @@ def record(
     return {}
 
 
-def verify(
-    model: Any,
-    network: nn.Module,
-    facts: Mapping[str, Any],
-    where: object,
-    changed_settings: Sequence[str] = (),
-) -> None:
-    """Warn if a loaded network does not give the output in a checkpoint's or export's metadata."""
+def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: object) -> None:
+    """Raise ChangedCode if a loaded network is not that of a checkpoint's or export's metadata."""
+    if what := difference(model, network, facts):
+        changed = ", ".join(map(str, plugin_code.changed_files(facts)))
+        cause = (
+            f"{changed} has changed. {plugin_code.RESTORE}"
+            if changed
+            else "Its constructor may draw constants that no seed fixes, which belong in buffers, "
+            "or a library has changed."
+        )
+        raise ChangedCode(f"{where}: the model {what}, so its results are wrong. {cause}")
+    if what is None:
+        plugin_code.verify_definitions(facts, plugin_code.MODEL)
+
+
+def difference(model: Any, network: nn.Module, facts: Mapping[str, Any]) -> str | None:
+    """Say how a network fails its check. Return "" if all of it passes, and None if unknown."""
     check = facts.get(SELF_CHECK)
     if not isinstance(check, Mapping) or check.get("version") not in (1, VERSION):
-        return
+        return None
     if check["version"] > 1:
         model = without_autocast(model)
 
@@ -121,33 +131,28 @@ def verify(
     tolerance = HALF_TOLERANCE if getattr(model, "autocast", None) else TOLERANCE
     try:
         off = distance(check["output"])
-        if off <= tolerance or distance() > tolerance:  # then its draws cannot be seeded
-            return
-        what = f"gives another output than in its training, by {100 * off:.3g} %"
+        if off <= tolerance:
+            return None if any(name.startswith(LAYER) for name in check["output"]) else ""
+        if distance() > tolerance:  # its draws cannot be seeded
+            return None
     except Exception as e:  # the user's code can raise anything
-        what = f"fails on an input that it took in its training ({describe_error(e)})"
-    if changed_settings:
-        keys = ", ".join(changed_settings)
-        log.warning("%s: with another %s, the model %s.", where, keys, what)
-        return
-    changed = ", ".join(map(str, plugin_code.changed_files(facts)))
-    cause = (
-        f"{changed} has changed; the run folder has the earlier code in {plugin_code.FOLDER}/."
-        if changed
-        else "Its constructor may draw constants that no seed fixes, which belong in buffers, or "
-        "a library has changed."
-    )
-    log.warning("%s: the model %s, so its results are wrong. %s", where, what, cause)
+        return f"fails on an input that it took in its training ({describe_error(e)})"
+    return f"gives another output than in its training, by {100 * off:.3g} %"
 
 
 def verify_weights(
     model: Any, state: Mapping[str, Array], facts: Mapping[str, Any], where: object
 ) -> None:
     """Build a model on the CPU and `verify` it. Whoever loads unsuitable weights reports them."""
-    if SELF_CHECK in facts:
-        model = on_cpu(model)
-        with suppress(CheckpointError):
-            verify(model, with_weights(build_network(model, facts["seed"]), state), facts, where)
+    if SELF_CHECK not in facts:
+        plugin_code.verify_definitions(facts, plugin_code.MODEL)
+        return
+    model = on_cpu(model)
+    try:
+        network = with_weights(build_network(model, facts["seed"]), state)
+    except CheckpointError:
+        return
+    verify(model, network, facts, where)
 
 
 def _outputs(

@@ -11,7 +11,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from learners.inference.self_check import verify
+from learners.inference.self_check import difference
 from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
@@ -29,6 +29,7 @@ from workflow.state.checkpoint import (
     read_metadata,
     read_newest_valid,
 )
+from workflow.state.plugin_code import changed_files
 from workflow.state.source_facts import source_facts
 from workflow.types import Array
 
@@ -138,11 +139,18 @@ def pretrained_facts(source: str) -> dict[str, Any] | None:
 
 
 def verify_pretrained(model: Any, facts: Mapping[str, Any]) -> None:
-    """Warn if a model with the weights of its `init_from` does not compute the same."""
-    if SELF_CHECK in facts and ModelAttributes(model).init_strict:
-        network = build_network(model := on_cpu(model), facts["seed"])
-        load_pretrained(network, model.init_from)
-        verify(model, network, facts, KEY, _changed_settings(model, facts))
+    """Warn if a model with the weights of its `init_from` does not compute the same.
+
+    That is no error, because the run trains and validates the model as it is now.
+    """
+    if SELF_CHECK not in facts or not ModelAttributes(model).init_strict:
+        return
+    network = build_network(model := on_cpu(model), facts["seed"])
+    load_pretrained(network, model.init_from)
+    if what := difference(model, network, facts):
+        changed = [*_changed_settings(model, facts), *map(str, changed_files(facts))]
+        cause = f"with another {', '.join(changed)}, " if changed else ""
+        log.warning("%s: %sthe model %s.", KEY, cause, what)
 
 
 def _changed_settings(model: Any, facts: Mapping[str, Any]) -> list[str]:

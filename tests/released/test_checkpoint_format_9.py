@@ -50,5 +50,5 @@ def test_the_export_knows_its_data_and_checks_itself(monkeypatch, caplog):
     assert not caplog.text
     forward = UNet.forward
     monkeypatch.setattr(UNet, "forward", lambda *given: 2 * forward(*given))
-    billow.load_model("model.safetensors")
-    assert "another output than in its training, by 50 %" in caplog.text
+    with pytest.raises(billow.CheckpointError, match="than in its training, by 50 %"):
+        billow.load_model("model.safetensors")

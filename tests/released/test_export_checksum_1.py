@@ -29,5 +29,5 @@ def test_its_self_check_of_version_2_notices_other_code(monkeypatch, caplog):
     assert billow.load_model(FOLDER / "model.safetensors").about["self_check"]["version"] == 2
     assert not caplog.text
     monkeypatch.setattr("torch.nn.Conv1d.forward", lambda self, x: 2 * x)
-    billow.load_model(FOLDER / "model.safetensors")
-    assert "another output" in caplog.text
+    with pytest.raises(billow.CheckpointError, match="another output"):
+        billow.load_model(FOLDER / "model.safetensors")

@@ -10,6 +10,15 @@ from pathlib import Path
 AddCommand = Callable[[str, Callable[[argparse.Namespace], int], str], argparse.ArgumentParser]
 
 
+def add_allow_changed_code(command: argparse.ArgumentParser) -> None:
+    """Add the flag of the commands that load a model."""
+    command.add_argument(
+        "--allow-changed-code",
+        action="store_true",
+        help="only warn if the code of the model or its transforms has changed since the training",
+    )
+
+
 GROUPS = {
     "start here": {
         "init": "print a commented config",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from workflow.cli.command_groups import AddCommand
+from workflow.cli.command_groups import AddCommand, add_allow_changed_code
 from workflow.streams.sst.tuning import keep_freed_memory
 
 EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, plain arrays, the folder of
@@ -61,6 +61,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--trust", action="append", metavar="PACKAGE", help="a package that an export may import"
     )
+    add_allow_changed_code(command)
     command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
     command.add_argument("--plain", action="store_true", help="print lines, not live progress")
 
@@ -80,5 +81,6 @@ def run(options: argparse.Namespace) -> int:
         plain=options.plain,
         rollout=options.rollout,
         trust=options.trust or (),
+        allow_changed_code=options.allow_changed_code,
     )
     return 0

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
-from workflow.cli.command_groups import AddCommand
+from workflow.cli.command_groups import AddCommand, add_allow_changed_code
 from workflow.errors import sanitise_text
 
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
 stream or a recording; if radiation is a separate series, list it second. When a live stream is too
-fast, residual blocks are skipped first, and then outputs are dropped.
+fast, outputs are dropped and counted, so that the simulation does not wait.
 
 examples:
   billow infer khi.safetensors --on unseen.bp5 --out predictions.bp5
@@ -24,7 +24,7 @@ COUNTS = {
     "--threads": "PyTorch threads per actor (default: 1)",
     "--draws": "clouds that an inversion draws per frame (default: 1)",
     "--queue": "outputs of a live source that may wait (default: 8)",
-    "--skip-every": "under back-pressure, skip every N-th residual block (default: 2; 0: none)",
+    "--skip-every": "under back-pressure, skip every N-th residual block (default: 0, none)",
     "--readers": "readers that an output stream waits for at the start (default: 1)",
 }
 
@@ -71,6 +71,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     )
     add("--follow", action="store_true", help="switch to each new checkpoint of the run")
     add("--trust", action="append", metavar="PACKAGE", help="a package that an export may import")
+    add_allow_changed_code(command)
     add("--lossless", action="store_true", help="make a live source wait; never skip or drop")
     for flag, text in COUNTS.items():
         add(flag, type=int, metavar="N", help=text)

@@ -153,6 +153,7 @@ def evaluate(
     draws: int = 20,
     trust: str | Sequence[str] = (),
     plot: bool = False,
+    allow_changed_code: bool = False,
 ) -> dict[str, Any]:
     """Score a run, a checkpoint or an export. The keywords are the flags of `billow evaluate`.
 
@@ -174,6 +175,7 @@ def evaluate(
         plain=False,
         rollout=rollout,
         trust=plugins.package_names(trust),
+        allow_changed_code=allow_changed_code,
     )
 
 

@@ -351,6 +351,11 @@ class LearnersConfig(ConfigSection):
         "[leaves some out](fault-tolerance.md#stop-a-run). A slow one adds some by time.",
     )
     keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
+    allow_changed_code: bool = Field(
+        False,
+        description="Resume although the [code](scores.md#its-code) of the model or its "
+        "transforms has changed.",
+    )
     timeout_s: Seconds = Field(
         60.0, description="Seconds before an unresponsive learner is replaced."
     )

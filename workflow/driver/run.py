@@ -40,7 +40,7 @@ from workflow.runtime.executor import (
 )
 from workflow.runtime.faults import FaultInjector
 from workflow.state.checkpoint import inference_weights
-from workflow.state.plugin_code import warn_of_changed_transforms
+from workflow.state.plugin_code import TRANSFORMS, changed_code, verify_definitions
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
@@ -249,13 +249,15 @@ class Run(BaseRun):
             self.journal.write(remedy.EVENT, step=steps, why=self.validator.remedy)
 
     def _check_model(self) -> None:
-        """Warn if the model that is resumed, or that of `init_from`, is no longer the same."""
+        """Check that the model that is resumed, or that of `init_from`, is still the same."""
         model, saved = self.plan.model, self._saved
         if saved is not None:
             from learners.inference.self_check import verify_weights
 
-            warn_of_changed_transforms(saved.facts)
-            verify_weights(model, inference_weights(saved.state), saved.facts, saved.path)
+            allowed = self.config.learners.allow_changed_code
+            with changed_code(allowed=allowed, option="learners.allow_changed_code=true"):
+                verify_weights(model, inference_weights(saved.state), saved.facts, saved.path)
+                verify_definitions(saved.facts, TRANSFORMS)
         elif self.plan.pretrained is not None:
             from learners.replica.pretrained import verify_pretrained
 

@@ -97,6 +97,7 @@ def evaluate(
     plain: bool,
     rollout: int | None = None,
     trust: Sequence[str] = (),
+    allow_changed_code: bool = False,
 ) -> dict[str, Any]:
     """Evaluate a model, then print, save and return the results with their "folder".
 
@@ -111,6 +112,7 @@ def evaluate(
         plain: Print progress as plain lines.
         rollout: Steps per rollout of a field surrogate.
         trust: Packages that an exported file may import.
+        allow_changed_code: Only warn if the model is no longer the trained one.
 
     Raises:
         CheckpointError: There is no complete checkpoint.
@@ -132,7 +134,7 @@ def evaluate(
     run = trained.folder
     folder = check_new_path(out or dated_path(run, "evaluation"))
     config, screen = trained.config, Progress(plain=plain)
-    surrogate = trained.surrogate()
+    surrogate = trained.surrogate(allow_changed_code=allow_changed_code)
     model, chain = surrogate.model, trained.chain
     ragged.refuse_collating(model, "billow evaluate")
     fields = predicts_fields(model, chain)

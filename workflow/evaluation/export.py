@@ -48,6 +48,7 @@ class ExportOptions:
     modules: int | None = None
     calibration_steps: int | None = None
     inline: bool = False
+    allow_changed_code: bool = False
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -123,8 +124,9 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
-        return ExportReport(surrogate.export(checkpoint, out), {}, [])
-    surrogate.verify_contents(arrays, about, checkpoint)
+        about = surrogate.export(checkpoint, out, allow_changed_code=options.allow_changed_code)
+        return ExportReport(about, {}, [])
+    surrogate.verify_contents(arrays, about, checkpoint, options.allow_changed_code)
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation

@@ -34,7 +34,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
     read_samples,
 )
-from workflow.state.plugin_code import warn_of_changed_transforms
+from workflow.state.plugin_code import TRANSFORMS, changed_code, verify_definitions
 from workflow.state.source_facts import (
     layout_overrides,
     resume_arrays,
@@ -78,8 +78,8 @@ class TrainedRun:
         """The run folder."""
         return self.checkpoint.resolve().parents[1]
 
-    def surrogate(self) -> Any:
-        """Load the model as a `learners.surrogate.Surrogate`; warn if its code has changed."""
+    def surrogate(self, *, allow_changed_code: bool = False) -> Any:
+        """Load the model as a `learners.surrogate.Surrogate`, unless its code has changed."""
         from learners.evaluation.fields import make_surrogate
         from learners.inference.self_check import verify
 
@@ -94,8 +94,9 @@ class TrainedRun:
             seed=self.config.seed,
             step=facts["step"],
         )
-        verify(surrogate.model, surrogate.network, facts, self.checkpoint)
-        warn_of_changed_transforms(facts)
+        with changed_code(allowed=allow_changed_code):
+            verify(surrogate.model, surrogate.network, facts, self.checkpoint)
+            verify_definitions(facts, TRANSFORMS)
         return surrogate
 
     def contract(self) -> DataContract:
@@ -145,8 +146,9 @@ class ExportedModel(TrainedRun):
     def folder(self) -> Path:
         return self.checkpoint.resolve().parent
 
-    def surrogate(self) -> Any:
-        self.predictor.verify(self.checkpoint)
+    def surrogate(self, *, allow_changed_code: bool = False) -> Any:
+        with changed_code(allowed=allow_changed_code):
+            self.predictor.verify(self.checkpoint)
         return self.predictor.surrogate()
 
     def contract(self) -> DataContract:

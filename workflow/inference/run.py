@@ -26,6 +26,7 @@ from workflow.ingest.local.pipeline import DropReport
 from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
+from workflow.state.plugin_code import changed_code
 from workflow.utils.progress import Progress
 
 log = logging.getLogger(__name__)
@@ -40,11 +41,12 @@ class Settings:
 
     follow: bool = False
     trust: Sequence[str] = ()
+    allow_changed_code: bool = False
     actors: int = 0
     threads: int = 1
     draws: int = 1
     queue: int = 8
-    skip_every: int = 2
+    skip_every: int = 0
     lossless: bool = False
     readers: int = 1
     wait: float = 60.0
@@ -96,10 +98,10 @@ class Summary:
     def text(self, *, with_actors: bool = True) -> str:
         """Return the report for the console."""
         c = self.counts
+        skipped = f"blocks skipped in {c['skipping']} outputs, " if c["skipping"] else ""
         lines = [
             f"{c['iterations']} outputs written, with results for {c['boxes']} frames",
-            f"back-pressure: blocks skipped in {c['skipping']} outputs, "
-            f"{c['dropped']} outputs dropped",
+            f"back-pressure: {skipped}{c['dropped']} outputs dropped",
             *(
                 f"{n} {'box' if n == 1 else 'boxes'} not scored: {reason}"
                 for (reason, _), n in self.reasons.most_common(3)
@@ -158,7 +160,8 @@ def infer(
         predictor = Predictor(**arguments)
         chain = predictor.chain()
         about = predictor.about
-        predictor.verify(model)
+        with changed_code(allowed=settings.allow_changed_code):
+            predictor.verify(model)
         del predictor
         if "tiles" not in about:
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import logging
 import os
@@ -10,13 +9,15 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from workflow.errors import ChangedCode
 from workflow.plugins import SHIPPED, with_module_name
+from workflow.state.definitions import definition, imported_names
 from workflow.state.libraries import editable_project, import_root, is_installed
 from workflow.utils import saved_objects
 
@@ -25,6 +26,9 @@ log = logging.getLogger(__name__)
 KEY = "code"  # of checkpoint.json and of an export's header
 FOLDER = "code"  # in a run folder
 OWN = {*SHIPPED, "billow", "benchmarks"}
+HOME = Path(__file__).resolve().parents[2]  # of these packages
+MODEL, TRANSFORMS = "model", "transforms"  # the parts whose definitions are recorded
+RESTORE = f"The run folder has the earlier code in {FOLDER}/."
 REFERENCE = re.compile(r"([A-Za-z_][\w.]*):[A-Za-z_][\w.]*")
 MAX_FILES = 200  # that are recorded, the nearest to the plug-ins first
 
@@ -68,14 +72,8 @@ def _imports(module: str, file: Path) -> Iterator[str]:
     """Yield a module's packages, and all that it may import, also inside its functions."""
     package = module.split(".")[: None if file.stem == "__init__" else -1]
     yield from (".".join(package[: end + 1]) for end in range(len(package)))
-    with suppress(SyntaxError, ValueError):  # it is compiled, or was edited after its import
-        for node in ast.walk(ast.parse(file.read_bytes())):
-            if isinstance(node, ast.Import):
-                yield from (alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                parents = package[: len(package) + 1 - node.level] if node.level else []
-                base = ".".join(filter(None, [*parents, node.module]))
-                yield from (base, *(f"{base}.{alias.name}" for alias in node.names))
+    for _, origin in imported_names(module, file):
+        yield from filter(None, [origin.rpartition(".")[0], origin])
 
 
 def _locate(module: str) -> tuple[str | None, Any]:
@@ -91,19 +89,45 @@ def _locate(module: str) -> tuple[str | None, Any]:
 def _file_of(module: str) -> Path | None:
     """Return the file of a module, unless it is installed or Billow's."""
     file = Path(_locate(module)[0] or "")
-    if module.partition(".")[0] in OWN or not file.name.endswith((".py", *EXTENSION_SUFFIXES)):
+    if not file.name.endswith((".py", *EXTENSION_SUFFIXES)):
+        return None
+    package = module.partition(".")[0]
+    if package in OWN and file.resolve().is_relative_to(HOME / package):
         return None
     return file if not is_installed(module, file) and file.is_file() else None
 
 
-def describe_code(model: Any, transforms: Any) -> dict[str, dict[str, str]]:
-    """Return digests of the "files" behind the specs, and of the code of each of "transforms"."""
+def describe_code(model: Mapping[str, Any], transforms: Any) -> dict[str, dict[str, str]]:
+    """Return digests of the "files" behind the specs, and of the definitions that each part uses.
+
+    The model's loss is left out of the latter, because predictions do not depend on it.
+    """
     files = user_files([model, transforms])
-    own = (use for use in references(transforms) if use.partition(":")[0] in files)
+    predicting = {key: value for key, value in model.items() if key != "loss"}
     return {
         "files": {module: _digest(file.read_bytes()) for module, file in files.items()},
-        "transforms": {use: _definition_digest(use) for use in own},
+        MODEL: _definition_digests(predicting, files),
+        TRANSFORMS: _definition_digests(transforms, files),
     }
+
+
+def _definition_digests(specs: Any, files: Mapping[str, Path]) -> dict[str, str]:
+    """Hash the definition of each plug-in, and of what it needs from the user's other files."""
+    digests: dict[str, str] = {}
+    waiting = deque(use.replace(":", ".") for use in references(specs))
+    seen = set(waiting)
+    while waiting:
+        dotted = waiting.popleft()
+        module = max((m for m in files if dotted.startswith(f"{m}.")), key=len, default=None)
+        if module is None:
+            continue
+        name = dotted.removeprefix(f"{module}.").partition(".")[0]
+        found = definition(module, files[module], name)
+        if found.text:
+            digests[f"{module}:{name}"] = _digest(found.text.encode())
+        waiting += sorted(found.needs - seen)
+        seen |= found.needs
+    return digests
 
 
 def copy_code(specs: Any, run: Path) -> None:
@@ -126,38 +150,31 @@ def changed_files(facts: Mapping[str, Any]) -> list[Path]:
     return [file for file, digest in files if file and _digest(file.read_bytes()) != digest]
 
 
-def warn_of_changed_transforms(facts: Mapping[str, Any]) -> None:
-    """Warn of each loaded transform or normaliser whose definition has changed."""
+def verify_definitions(facts: Mapping[str, Any], part: str) -> None:
+    """Raise ChangedCode if a definition that the MODEL or the TRANSFORMS use has changed."""
     changed = changed_files(facts)
-    for use, digest in facts.get(KEY, {}).get("transforms", {}).items():
-        file = _file_of(use.partition(":")[0])
-        if file in changed and _definition_digest(use) != digest:
-            log.warning(
-                "The code of '%s' in %s has changed since the training, so the model may get "
-                "other inputs. The run folder has the earlier code in %s/.",
-                *(use, file, FOLDER),
+    for use, digest in facts.get(KEY, {}).get(part, {}).items():
+        module, _, name = use.partition(":")
+        file = _file_of(module)
+        if file is None or file not in changed:
+            continue
+        if _digest(definition(module, file, name).text.encode()) != digest:
+            effect = "may compute something else" if part == MODEL else "may get other inputs"
+            raise ChangedCode(
+                f"The code of '{use}' in {file} has changed since the training, so the model "
+                f"{effect}. {RESTORE}"
             )
 
 
-def _definition_digest(use: str) -> str:
-    """Hash the statements of a module that a name depends on, without comments and layout."""
-    module, _, name = use.partition(":")
+@contextmanager
+def changed_code(*, allowed: bool, option: str = "--allow-changed-code") -> Iterator[None]:
+    """Turn a ChangedCode into a warning if it is allowed, and otherwise name the option for it."""
     try:
-        statements = ast.parse(Path(str(_file_of(module))).read_bytes()).body
-    except (SyntaxError, ValueError):  # it was edited after its import
-        return ""
-    needed, used = {name}, set[ast.stmt]()
-    while new := {s for s in statements if s not in used and needed & _defined_by(s)}:
-        used |= new
-        needed |= {node.id for s in new for node in ast.walk(s) if isinstance(node, ast.Name)}
-    return _digest("\n".join(ast.unparse(s) for s in statements if s in used).encode())
-
-
-def _defined_by(statement: ast.stmt) -> set[str]:
-    if isinstance(statement, ast.FunctionDef | ast.ClassDef):
-        return {statement.name}
-    names = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
-    return {node.id for node in names if isinstance(node.ctx, ast.Store)}
+        yield
+    except ChangedCode as e:
+        if not allowed:
+            raise ChangedCode(f"{e} To use the model as it is now, add {option}.") from None
+        log.warning("%s", e)
 
 
 def _digest(content: bytes) -> str:

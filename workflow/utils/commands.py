@@ -16,7 +16,8 @@ FLAG = re.compile(
     r"`billow (?P<call>run --resume|check)`"
     r"|billow [a-z]+ [^`\n]*"  # a command without a function keeps its flags
     r"|(?<![^\s(])--(?P<name>out|on|resume|inline|plot|rollout|draws|trained-on|format|method"
-    r"|quantize|tensor-train|skip-blocks|modules|calibration-steps|trust)(?![\w-])"
+    r"|quantize|tensor-train|skip-blocks|modules|calibration-steps|trust|allow-changed-code)"
+    r"(?![\w-])"
     r"(?: (?P<value>safetensors|onnx|torchscript|(?<=trust )\w+))?"
 )
 
@@ -51,7 +52,7 @@ def spelled(text: str) -> str:
         if not flag["name"]:
             return flag[0]
         name = flag["name"].replace("-", "_")
-        value = flag["value"] or name in ("inline", "plot")
+        value = flag["value"] or name in ("inline", "plot", "allow_changed_code")
         return f"{name}={value!r}" if value else f"`{name}`"
 
     return FLAG.sub(keyword, text) if FROM_PYTHON.get() else text

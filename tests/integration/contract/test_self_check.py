@@ -1,6 +1,7 @@
 """A model notices changed code and sources, and `init_from` keeps its function."""
 
 import importlib
+import re
 import sys
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.integration.contract.kit import NEXT, SEEN, SPY, command, config, run, waves, write
+from tests.integration.contract.kit import NEXT, SEEN, SPY, config, run, waves, write
 from workflow.cli.app import main
 from workflow.state.checkpoint import FACTS, list_checkpoints, read_metadata
 
@@ -70,63 +71,89 @@ def exported(folder):
     return billow.load_model(f"{folder}.safetensors", trust="checked")
 
 
-def warnings_of_each_use(caplog):
-    """Load the run's model in every way, and return what each has logged."""
-    uses = {
-        "load_model": lambda: billow.load_model("run.safetensors", trust="checked"),
-        "evaluate": lambda: command("evaluate", "run"),
-        "evaluate export": lambda: command("evaluate", "run.safetensors", *trusted),
-        "export": lambda: command("export", "run"),
-        "infer": lambda: command("infer", "run", "--on", "on.bp5"),
-        "resume": lambda: billow.resume("run", "limits.max_steps=4", out="resumed", inline=True),
-        "init_from": lambda: train("seed=5", out="tuned", init_from="run"),
+def uses_of_the_model(allowed=False):
+    """Return a function for each way to load the run's model, and the file that it makes."""
+    flag, keyword = ["--allow-changed-code"] * allowed, {"allow_changed_code": allowed}
+    on = "--on", write(f"on-{allowed}.bp5", waves(1, shape=(200, 200)))
+
+    def cli(*words):
+        return lambda: main([*map(str, words), *flag])
+
+    def resume():
+        overrides = "limits.max_steps=4", f"learners.allow_changed_code={allowed}"
+        billow.resume("run", *overrides, inline=True)
+
+    return {
+        "load a run": lambda: billow.load_model("run", trust="checked", **keyword),
+        "load an export": lambda: billow.load_model("run.safetensors", trust="checked", **keyword),
+        "evaluate": cli("evaluate", "run", "--out", "made-a"),
+        "evaluate an export": cli(
+            "evaluate", "run.safetensors", "--trust", "checked", *on, "--out", "made-b"
+        ),
+        "evaluate from Python": lambda: billow.evaluate("run", out="made-c", **keyword),
+        "export": cli("export", "run", "--out", "made.safetensors"),
+        "export from Python": lambda: billow.export("run", "made.pt", **keyword),
+        "infer": cli("infer", "run", *on, "--out", "made.bp5"),
+        "resume": resume,
     }
-    trusted = "--trust", "checked", "--on", write("on.bp5", waves(1, shape=(200, 200)))
-    logged = {}
-    for name, use in uses.items():
+
+
+def assert_refused_unless_allowed(text, caplog, capsys):
+    checkpoints = list_checkpoints(Path("run"))
+    for name, use in uses_of_the_model().items():
+        try:
+            assert use() in (2, 3), name
+            message = " ".join(capsys.readouterr().err.split())
+        except billow.BillowError as e:
+            message = str(e)
+        assert text in message, name
+        assert re.search("add .*allow.changed.code", message), name
+    assert not [*Path().glob("made*")]
+    assert list_checkpoints(Path("run")) == checkpoints
+    for name, use in uses_of_the_model(allowed=True).items():
         caplog.clear()
-        assert use() != 2
-        logged[name] = [record.getMessage() for record in caplog.records]
-    return logged
+        assert use() not in (2, 3), name
+        assert sum(text in record.getMessage() for record in caplog.records) == 1, name
 
 
 @pytest.mark.medium
-def test_a_changed_network_is_named_once_wherever_the_model_is_loaded(edit, caplog):
+def test_a_changed_network_is_refused_wherever_the_model_is_loaded(edit, caplog, capsys):
     train()
     exported("run")
     edit("SiLU", "Tanh")
-    for name, messages in warnings_of_each_use(caplog).items():
-        (message,) = messages
-        assert "another output" in message, name
-        assert "checked_parts.py has changed" in message
     assert "SiLU" in Path("run/code/checked_parts.py").read_text()
     assert (list_checkpoints(Path("run"))[0] / FACTS).stat().st_size < 20_000
+    (warning,) = train("seed=5", out="tuned", init_from="run")["warnings"]
+    assert "checked_parts.py, the model gives another output" in warning
+    assert_refused_unless_allowed("checked_parts.py has changed", caplog, capsys)
+    billow.load_model("run", trust="checked")  # the resume has trained with the new code
 
 
 @pytest.mark.medium
-def test_other_changes_and_seeded_constants_cause_no_warning(edit, caplog):
+def test_other_changes_and_seeded_constants_pass(edit, caplog):
     train("learners.ema=0.5")
     exported("run")
     edit("range(12):", "range(13):  # longer")
-    assert not any(warnings_of_each_use(caplog).values())
+    for name, use in uses_of_the_model().items():
+        assert use() not in (2, 3), name
+    assert {record.getMessage().partition(" ")[0] for record in caplog.records} <= {"made.pt"}
 
 
 @pytest.mark.medium
-def test_a_changed_transform_is_named(edit, caplog):
+def test_a_changed_transform_is_refused(edit, caplog, capsys):
     train()
     exported("run")
     edit("GAIN = 2", "GAIN = 3")
-    logged = warnings_of_each_use(caplog)
-    for name in logged.keys() - {"load_model", "init_from"}:
-        (message,) = logged[name]
-        assert "The code of 'checked:amplify'" in message
+    assert_refused_unless_allowed("The code of 'checked:amplify'", caplog, capsys)
 
 
-def test_constants_that_no_seed_fixes_are_noticed(edit, caplog):
+def test_constants_that_no_seed_fixes_are_refused_by_check_and_on_loading(edit):
     edit("np.random.rand()", "np.random.default_rng().normal()")
     train()
-    exported("run")
-    assert "constants that no seed fixes" in caplog.text
+    with pytest.raises(billow.CheckpointError, match="constants that no seed fixes"):
+        billow.load_model("run", trust="checked")
+    with pytest.raises(billow.ConfigError, match="Keep its constants in buffers"):
+        billow.check("run/config.yaml")
 
 
 @pytest.mark.medium
@@ -201,9 +228,12 @@ def test_a_slow_network_is_checked_at_the_end_and_up_to_a_layer(edit, monkeypatc
     assert ([*last["output"]], earlier) == (["layer:layer"], [None, None])
     exported("run")
     assert not caplog.text
+    edit("SiLU", "Tanh")  # after the layer
+    with pytest.raises(billow.CheckpointError, match="code of 'checked_parts:Activation'"):
+        billow.load_model("run", trust="checked")
     edit("self.layer(u)", "self.layer(1.001 * u)")  # less than the rounding of bfloat16
-    billow.load_model("run", trust="checked")
-    assert "another output" in caplog.text
+    with pytest.raises(billow.CheckpointError, match="another output"):
+        billow.load_model("run", trust="checked")
 
 
 @pytest.mark.medium

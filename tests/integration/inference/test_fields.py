@@ -267,8 +267,9 @@ def test_streams_equal_files(run, source, expected, tmp_path):
 
 
 @pytest.mark.slow
-def test_blocks_are_skipped_before_iterations_are_dropped(
-    run, source, exported, tmp_path, monkeypatch
+@pytest.mark.parametrize(("flags", "skipped"), [([], 0), (["--skip-every=2"], 2)])
+def test_blocks_are_skipped_only_on_request_and_before_iterations_are_dropped(
+    run, source, exported, tmp_path, monkeypatch, flags, skipped
 ):
     take = IterationQueue.take
 
@@ -278,11 +279,13 @@ def test_blocks_are_skipped_before_iterations_are_dropped(
 
     monkeypatch.setattr(IterationQueue, "take", slowly)
     with started("replay", source, "--stream", tmp_path / "in.sst", "--every=0"):
-        steps = infer(run, tmp_path / "in.sst", tmp_path / "out.bp5", "--queue=4")
-    assert [(s["skipped_blocks"], s["dropped"]) for s in steps] == [(0, 0), (2, 0), (2, 17)]
+        steps = infer(run, tmp_path / "in.sst", tmp_path / "out.bp5", "--queue=4", *flags)
+    assert [s["skipped_blocks"] for s in steps] == [0, skipped, skipped]
+    assert [s["dropped"] for s in steps] == [0, 0, 17]
     assert steps[2]["dropped_iterations"].tolist() == list(range(2 * PERIOD, 19 * PERIOD, PERIOD))
     model = billow.load_model(exported, trust="tests")
-    model.network.layers = model.network.layers[::2]
+    if skipped:
+        model.network.layers = model.network.layers[::2]
     direct = model.predict({"input": boxes(17, 18)})["target"]
     np.testing.assert_allclose(steps[2]["prediction/target"], direct, rtol=1e-5)
 

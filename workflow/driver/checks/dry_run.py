@@ -28,14 +28,15 @@ from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
 from workflow.ensemble.design import Design
-from workflow.errors import ConfigError, DataError
+from workflow.errors import ChangedCode, ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import transferred_bytes
 from workflow.ingest.local.offline import Selection, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.loggers.processes import check_loggers
 from workflow.process.recipes import RawSamples
-from workflow.protocols import Producer
+from workflow.protocols import SELF_CHECK, Producer
+from workflow.state.checkpoint import inference_weights
 from workflow.streams.generator import is_generator
 from workflow.training.validation import fixed_set
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
@@ -289,6 +290,20 @@ def _check_criterion(plan: Plan, losses: Any) -> None:
             raise unknown_criterion(criterion, terms)
 
 
+def _check_reloading(plan: Plan, learner: Any) -> None:
+    """Refuse a network that would fail its self-check when it is built again from its weights."""
+    from learners.inference.self_check import verify_weights
+
+    facts = {**learner.self_check(), "seed": plan.config.seed}
+    try:
+        verify_weights(plan.model, inference_weights(learner.state()), facts, "learners.model")
+    except ChangedCode:
+        raise ConfigError(
+            "learners.model computes something else each time that it is built, so its weights "
+            f"could not be loaded. Keep its constants in buffers, or {GLOBAL_DRAWS}."
+        ) from None
+
+
 def _gradient(learner: Any, batch: Batch) -> Any:
     with learner.trying(batch) if hasattr(learner, "trying") else nullcontext():
         return learner.gradient(batch)[1].values
@@ -344,6 +359,8 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) ->
     with _stage("validation"):
         losses = learner.evaluate_windows({"check": arrays}, state)
     _check_criterion(plan, losses)
+    if not on_gpu and hasattr(learner, SELF_CHECK):
+        _check_reloading(plan, learner)
     sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
     sizes.shapes = {name: array.shape for name, array in sample.arrays.items()}
     if plan.sampler is not None:
