@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from workflow.ensemble.feeds import Output, StreamFeed
+from workflow.ensemble.idle_helpers import keep_idle_helper, take_idle_helper
 from workflow.errors import BillowError, NodeLost, StreamTimeout
 from workflow.process.channel import SharedMemoryChannel
 from workflow.process.helper import HelperLost, HelperProcess
@@ -72,8 +72,7 @@ class FeedService(Service):
             output = self._feed.poll()
             if output is not None:
                 reply.outputs.append(output)
-                variables = output.content.variables.values()
-                size += sum(block.nbytes for array in variables for _, block in array.blocks)
+                size += output.content_bytes()
                 until = min(until, time.monotonic() + GATHER_S)
                 backoff.reset()
             elif self._feed.state() in OVER:
@@ -87,9 +86,6 @@ class FeedService(Service):
         channel.deliver(channel.prepare_result(lambda: self.execute(call)))
 
 
-_idle_helpers: list[HelperProcess[FeedService]] = []
-
-
 class LiveFeed:
     """A `Feed` that never waits for its stream. The options are those of `streams.open_reader`."""
 
@@ -100,7 +96,7 @@ class LiveFeed:
         self._outputs: deque[Output] = deque()
         self._reply: Outputs | None = None  # the latest
         self._deadline_s = deadline_s
-        idle = _take_idle_helper()
+        idle = take_idle_helper(FeedService)
         self._starting = idle is None
         self._helper: HelperProcess[FeedService] | None = idle or _start_helper()
         self._began = time.monotonic()
@@ -139,7 +135,7 @@ class LiveFeed:
         self._reply = reply
         if reply.state is StreamState.ENDED:
             self._helper = None
-            _idle_helpers.append(helper)
+            keep_idle_helper(FeedService, helper)
         elif reply.state in OVER or reply.error is not None:
             self.close()
         else:
@@ -152,21 +148,6 @@ class LiveFeed:
         if self._helper is not None:
             self._helper.close()
             self._helper = None
-
-
-def close_idle_helpers() -> None:
-    """End the helpers that wait for another member."""
-    with suppress(IndexError):
-        while True:
-            _idle_helpers.pop().close()
-
-
-def _take_idle_helper() -> HelperProcess[FeedService] | None:
-    with suppress(IndexError):
-        while (helper := _idle_helpers.pop()).has_exited():
-            helper.close()
-        return helper
-    return None
 
 
 def _start_helper() -> HelperProcess[FeedService]:

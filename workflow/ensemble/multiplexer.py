@@ -30,9 +30,9 @@ from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import Feed, LastOutput, MakeFeed, OpenFeed, Output
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
+from workflow.ensemble.idle_helpers import close_idle_helpers
 from workflow.ensemble.joined_feed import finished_feed
-from workflow.ensemble.live_feed import close_idle_helpers
-from workflow.ensemble.producer_feed import ProducerFeed
+from workflow.ensemble.member_isolation import open_member
 from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, DataError, NodeLost
@@ -221,7 +221,7 @@ class Multiplexer:
         template = self._source.producer
         attempt: Attempt
         if template is not None and self.in_feeds:
-            attempt = FeedAttempt(self._open(spec.index, partial(ProducerFeed, template, spec)))
+            attempt = FeedAttempt(self._open(spec.index, partial(open_member, template, spec)))
         elif self._ensemble.files:
             files = [Path(file).absolute() for file in self._ensemble.files[spec.index]]
             name = f"member-{spec.index}"

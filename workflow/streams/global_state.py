@@ -22,7 +22,7 @@ class GlobalState:
     This is the working directory, the environment, and the random state and modes of Python, NumPy
     and PyTorch on the CPU.
 
-    Members of an ensemble take turns in one process, and an inline run also trains there. Without
+    A process computes several members of an ensemble, and an inline run also trains there. Without
     this, they would draw each other's numbers and use each other's files, and `torch.no_grad`
     around a `yield` would apply to the learner. PyTorch is covered once something has imported it.
     """

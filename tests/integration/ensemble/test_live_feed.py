@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from workflow.ensemble import live_feed
+from workflow.ensemble.idle_helpers import close_idle_helpers
 from workflow.errors import NodeLost
 from workflow.streams.status import OVER
 from workflow.types import StreamState
@@ -46,7 +47,7 @@ def test_one_helper_reads_small_and_large_members(tmp_path, helpers):
             assert feed.state() is StreamState.ENDED
             variables = [array for output in outputs for array in output.content.variables.values()]
             assert [set(array.blocks[0][1]) for array in variables] == [{i} for i in range(count)]
-    live_feed.close_idle_helpers()
+    close_idle_helpers()
     assert [helper.has_exited() for helper in helpers] == [True]
 
 

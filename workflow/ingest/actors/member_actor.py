@@ -14,7 +14,7 @@ from typing import Any
 
 from workflow.arrays.stored import LARGE_BYTES
 from workflow.ensemble.feeds import Feed, LayoutOpener, Output
-from workflow.ensemble.live_feed import close_idle_helpers
+from workflow.ensemble.idle_helpers import close_idle_helpers
 from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
