@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from transforms.fields import Patch
-from transforms.patches import WALL_SHARE, DomainPatch
+from transforms.patches import WALL_SHARE, DomainPatch, ValidationPatch
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import context_of, without_context
 from workflow.abilities.network_traits import NetworkTraits
@@ -20,7 +20,7 @@ from workflow.errors import ConfigError
 from workflow.process.recipes import RawSamples
 from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import count_steps, step_shapes
+from workflow.windows.steps import TARGET, count_steps, step_shapes
 
 Arrays = Mapping[str, Array]
 ATTEMPTS = 16  # to find a part of a sample that has valid cells
@@ -36,6 +36,7 @@ class Augmenter:
         meshes: Whether the samples lie on meshes of any size.
         traits: Those of the network, if its model skips the rim of a patch.
         repeated: See `DomainPatch`.
+        has_states: See `ValidationPatch`.
 
     Attributes:
         cuts_domain: Whether the samples are patches for a model of the whole domain.
@@ -50,18 +51,22 @@ class Augmenter:
         meshes: bool = False,
         traits: NetworkTraits | None = None,
         repeated: Sequence[int] = (),
+        has_states: bool = False,
     ) -> None:
         self._stages = [s.for_each_use() if supports(s, RedrawsEvenly) else s for s in stages]
-        self._scoring_stages = [*self._stages]  # a score must not favour the walls
+        self._scoring_stages = [*self._stages]
         patches = [(i, stage) for i, stage in enumerate(stages) if type(stage) is Patch]
         self.cuts_domain = traits is not None and len(patches) == 1
         if traits is not None and self.cuts_domain:
             ((i, patch),) = patches
             is_last = i == len(stages) - 1
-            self._scoring_stages[i] = even = DomainPatch(
+            even = DomainPatch(
                 size=patch.size, traits=traits, keeps_sides=is_last, repeated=(*repeated,)
             )
             self._stages[i] = replace(even, wall_share=WALL_SHARE)
+            self._scoring_stages[i] = ValidationPatch(
+                **vars(even), history=history, has_states=has_states
+            )
         self._normaliser = normaliser
         self._history = history
         self._meshes = meshes
@@ -93,7 +98,16 @@ class Augmenter:
         if all(arrays[name].shape == array.shape for name, array in data.items()):
             return sample
         copies = {name: np.array(array) for name, array in arrays.items()}
-        return replace(sample, arrays=copies | context_of(sample.arrays))
+        spread = self._spread(data) if self.cuts_domain else ()
+        return replace(sample, arrays=copies | context_of(sample.arrays), whole_spread=spread)
+
+    def _spread(self, arrays: Arrays) -> tuple[float, ...]:
+        """Return the standard deviation of each channel of the last target, if that is a field."""
+        if TARGET not in arrays or arrays[TARGET].ndim < 2:
+            return ()
+        target = arrays[TARGET][-1] if count_steps(arrays, self._history) > 1 else arrays[TARGET]
+        variances = stored.channel_moments(target)[1] / math.prod(target.shape[1:])
+        return (*np.sqrt(np.nan_to_num(variances)).tolist(),)
 
     def _drawn(
         self, arrays: Arrays, rng: np.random.Generator, *, only_sizes: bool = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -9,7 +10,10 @@ import numpy as np
 from transforms.fields import Patch
 from workflow.abilities.network_traits import NetworkTraits
 from workflow.abilities.patches import RIM
+from workflow.arrays import stored
 from workflow.types import Array, Frame
+from workflow.windows.rollout import latest_frame
+from workflow.windows.steps import INPUT, TARGET, single_step
 
 WIDEST_RIM = 10  # a patch is at least so many times as wide
 USUAL_REACH = 11  # of a network that declares none
@@ -45,17 +49,25 @@ class DomainPatch(Patch):
         grid, size = self._layout(frame)
         wraps = self.traits.periodic_axes(len(grid))
         copies = self.repeated or [0] * len(grid)
-        firsts = [*map(self._draw_first, grid, size, wraps, copies, [rng] * len(grid))]
-        walled = [axis for axis, side in enumerate(size) if side < grid[axis] and not wraps[axis]]
-        if walled and self.wall_share and rng.random() < self.wall_share:
-            axis = rng.choice(walled)
-            firsts[axis] = rng.choice([0, grid[axis] - size[axis]])
+        firsts = self._place(frame, wraps, copies, rng)
         cells, rims = zip(*map(self._span, firsts, grid, size, wraps, copies), strict=True)
         patch = self._cut(frame, grid, cells)
         if size == grid:
             return patch
         fractions = np.divide(rims, np.c_[size, size]).ravel()
         return replace(patch, arrays={**patch.arrays, RIM: fractions})
+
+    def _place(
+        self, frame: Frame, wraps: Sequence[bool], copies: Sequence[int], rng: np.random.Generator
+    ) -> list[int]:
+        """Return the first cell along each axis."""
+        grid, size = self._layout(frame)
+        firsts = [*map(self._draw_first, grid, size, wraps, copies, [rng] * len(grid))]
+        walled = [axis for axis, side in enumerate(size) if side < grid[axis] and not wraps[axis]]
+        if walled and self.wall_share and rng.random() < self.wall_share:
+            axis = rng.choice(walled)
+            firsts[axis] = rng.choice([0, grid[axis] - size[axis]])
+        return firsts
 
     def _rim(self, side: int, wraps: bool) -> int:
         return rim_width(side, self.traits.reach) if wraps or self.keeps_sides else 0
@@ -79,3 +91,58 @@ class DomainPatch(Patch):
         if wraps and side < length:
             return cells % (length - copies), (rim, rim)
         return cells, (rim * (first > 0), rim * (first < length - side))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ValidationPatch(DomainPatch):
+    """Lies where something happens. Around a local event, most patches would be empty.
+
+    Its centre is drawn in proportion to each cell's share in the squared error of the baseline:
+    persistence or, without earlier states, the spatial mean.
+
+    Attributes:
+        history: The number of input frames of a time window.
+        has_states: Whether those are earlier states of the target.
+    """
+
+    history: int = 0
+    has_states: bool = False
+
+    def _place(
+        self, frame: Frame, wraps: Sequence[bool], copies: Sequence[int], rng: np.random.Generator
+    ) -> list[int]:
+        grid, size = self._layout(frame)
+        errors = self._baseline_errors(frame, len(grid))
+        if errors is None or not errors.any():
+            return super()._place(frame, wraps, copies, rng)
+        centre = np.multiply(_draw_cell(errors, rng), grid) // errors.shape
+        firsts = centre - np.floor_divide(size, 2)
+        inside = firsts.clip(0, np.subtract(grid, size))
+        may_cross = np.logical_and(wraps, np.less(size, grid))
+        return [*map(int, np.where(may_cross, firsts, inside))]
+
+    @np.errstate(all="ignore")  # of uniform channels and invalid cells
+    def _baseline_errors(self, frame: Frame, axes: int) -> Array | None:
+        """Return the squared errors of the last step, or None if the target is no field."""
+        step = single_step(frame.arrays, self.history)
+        if TARGET not in step or step[TARGET].ndim != 1 + axes:
+            return None
+        target = np.asarray(step[TARGET])
+        baseline, squares = stored.channel_moments(step[TARGET])
+        if self.has_states:
+            baseline = latest_frame(np.asarray(step[INPUT])[None], self.history, len(target))[0]
+        errors = np.zeros(target.shape[1:], np.float32)
+        for values, guess, scale in zip(target, baseline, np.sqrt(squares), strict=True):
+            relative = np.square((values - guess) / scale, dtype=np.float32)
+            errors += np.nan_to_num(relative, copy=False, posinf=0.0)
+        return errors
+
+
+def _draw_cell(weights: Array, rng: np.random.Generator) -> list[int]:
+    """Return an index of `weights`, drawn in proportion to them, one axis after another."""
+    cell = []
+    for length in weights.shape:
+        sums = weights.reshape(length, -1).sum(axis=1, dtype=np.float64)
+        cell.append(int(rng.choice(length, p=sums / sums.sum())))
+        weights = weights[cell[-1]]
+    return cell

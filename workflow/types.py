@@ -463,6 +463,8 @@ class Sample(_ReadOnlyArrays):
         fingerprint: That of the frame.
         parameters: Those of the frame.
         descriptor: Set as it enters replay, if a policy may use it.
+        whole_spread: For a validation patch, the standard deviation of each channel of "target" on
+            the grid that it was cut from.
     """
 
     stream: str
@@ -475,6 +477,7 @@ class Sample(_ReadOnlyArrays):
     fingerprint: int = field(default=0, repr=False, compare=False)
     parameters: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
     descriptor: Descriptor = field(default=Descriptor(), repr=False, compare=False)
+    whole_spread: tuple[float, ...] = field(default=(), repr=False, compare=False)
 
     @property
     def key(self) -> Key:

@@ -215,10 +215,12 @@ class FieldEvaluation:
         scored: bool = True,
         cells: Cells = EQUAL_CELLS,
         origin: Origin | None = None,
+        whole_spread: Sequence[float] = (),
     ) -> None:
         """Score a sample. `position` counts model steps along its trajectory and may skip some.
 
-        A sample that is not `scored` only starts or continues a rollout.
+        A sample that is not `scored` only starts or continues a rollout. A patch has the
+        `whole_spread` of its `Sample`.
         """
         truth = arrays[self._target]
         inputs = {name: array for name, array in arrays.items() if name != self._target}
@@ -235,7 +237,7 @@ class FieldEvaluation:
             if self._nearest:
                 estimates = {"nearest": self._nearest(inputs), **estimates}
             key = object() if POSITIONS in arrays else trajectory  # designs follow no time
-            field = self._floors.true_field(key, truth, cells)
+            field = self._floors.true_field(key, truth, cells, whole_spread=whole_spread)
             self._score(1, truth, field, cells, prediction, estimates)
             return
         start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]

@@ -152,6 +152,7 @@ def evaluate_fields(
                 scored=step.scored,
                 cells=cells,
                 origin=origin,
+                whole_spread=step.sample.whole_spread,
             )
             counts[step.simulation] += step.scored
             fingerprints += [step.sample.fingerprint] * step.scored

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -143,15 +143,27 @@ class SpreadFloors:
         self._largest: dict[Hashable, Array] = {}
 
     def true_field(
-        self, trajectory: Hashable, truth: Array, cells: Cells, *, start: Array | None = None
+        self,
+        trajectory: Hashable,
+        truth: Array,
+        cells: Cells,
+        *,
+        start: Array | None = None,
+        whole_spread: Sequence[float] = (),
     ) -> TrueField:
-        """Return the scorer of a trajectory's next frame. `start` is the frame before its first."""
+        """Return the scorer of a trajectory's next frame. `start` is the frame before its first.
+
+        A patch counts as having at least the `whole_spread` of each channel on its whole grid.
+        """
         field = TrueField(truth, cells)
         largest = self._largest.get(trajectory)
         if largest is None or largest.shape != field.own_spread.shape:
             largest = field.own_spread if start is None else TrueField(start, cells).own_spread
         largest = self._largest[trajectory] = np.fmax(largest, field.own_spread)
-        field.raise_spread_to(FLOOR * largest)
+        floor = FLOOR * largest
+        if len(whole_spread) == len(floor):  # levels keep their own scales
+            floor = np.fmax(floor, whole_spread)
+        field.raise_spread_to(floor)
         return field
 
 

@@ -196,6 +196,7 @@ def build_sampler(
             meshes=chains.has_mesh(chain),
             traits=model.traits() if skips_rims and behaviour.patches_of_domain else None,
             repeated=ModelAttributes(model).repeated or (),
+            has_states=autoregressive_stage(chain) is not None,
         )
     shard = plugins.load(config.replay.use, "replay.use") if sampler else None
     if shard and "sampler" not in (plugins.parameters_of(shard) or ()):

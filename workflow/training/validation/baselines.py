@@ -105,7 +105,8 @@ def make_comparison(
     origins = [*map(member_scores.Origin.of, chosen)]
     phases = [*map(spans.phase_of, chosen)] if spans else []
     weights = weights or CellWeights()
-    return Regression(*common, target, frames, boxes, weights, origins, phases, named)
+    spreads = [sample.whole_spread for sample in chosen] if target == TARGET else []
+    return Regression(*common, target, frames, boxes, weights, origins, phases, named, spreads)
 
 
 def _choose(

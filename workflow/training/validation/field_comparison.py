@@ -53,6 +53,7 @@ class Regression(Comparison):
         origins: Those of the samples.
         phases: Those of the samples, where they are known.
         named: Their arrays that are further baselines.
+        spreads: The `Sample.whole_spread` of each sample.
         is_deterministic: Whether an earlier comparison has shown that, and the output's shape.
     """
 
@@ -64,6 +65,7 @@ class Regression(Comparison):
     origins: Sequence[Origin] = ()
     phases: Sequence[Phase | None] = ()
     named: Sequence[str] = ()
+    spreads: Sequence[Sequence[float]] = ()
     is_deterministic: bool = False
 
     @np.errstate(all="ignore")  # a prediction may not be finite
@@ -92,7 +94,8 @@ class Regression(Comparison):
             cells = self.weights.of(box, arrays, self.target)
             is_in_time = self.origins and (self.frames or POSITIONS not in arrays)
             trajectory = (self.origins[index].simulation, box.index) if is_in_time else index
-            field = floors.true_field(trajectory, truth, cells, start=start)
+            spread = self.spreads[index] if self.spreads else ()
+            field = floors.true_field(trajectory, truth, cells, start=start, whole_spread=spread)
             for name, guess in (
                 guesses | {"mean": field.spatial_mean().reshape(1, *truth.shape)}
             ).items():

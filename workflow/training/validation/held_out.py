@@ -277,8 +277,8 @@ class HeldOutWindows:
         """Return a request for the losses on all windows, oldest first.
 
         `max_samples` is the budget for all windows together. The same samples are selected on
-        every call. With `by_window`, each window's loss is also taken on its own scale,
-        and in the units of training.
+        every call. The losses are also taken in the units of training and, with `by_window`, on
+        each window's own scale.
         """
         normalisation = (self._normaliser, dict(moments))
         per_window = self._share(max_samples)
@@ -289,7 +289,7 @@ class HeldOutWindows:
         for i, window in enumerate(self._windows):
             own_units = each[i] if by_window and units and len(each) > 1 else None
             scoring = Scoring(batch_size=self.batch_size, units=units, window_units=own_units)
-            scoring.as_trained = {} if by_window else None
+            scoring.as_trained = {}
             samples = window.select(per_window)
             size = self._part_size(samples[0])
             is_whole = len(samples) <= size and not self.by_reference
@@ -346,6 +346,7 @@ class HeldOutWindows:
             "regimes": [window.regime for window in self._windows],
             "boxes": [_place(sample.box) for sample in samples],
             "fingerprints": [sample.fingerprint for sample in samples],
+            "spreads": [sample.whole_spread for sample in samples],
             "parameters": [{n: float(v) for n, v in s.parameters.items()} for s in samples],
         }
         return {
@@ -389,6 +390,8 @@ class HeldOutWindows:
                     samples[i] = replace(samples[i], fingerprint=known)
                 for i, known in enumerate(places.get("parameters", ())):
                     samples[i] = replace(samples[i], parameters=known)
+                for i, known in enumerate(places.get("spreads", ())):
+                    samples[i] = replace(samples[i], whole_spread=tuple(known))
             ends = np.cumsum(sizes, dtype=int)
             windows = [
                 HeldOutWindow(tuple(samples[end - size : end]), turn, regime)

@@ -2,7 +2,8 @@
 
 It is what the run's normaliser would find in them. For a field, the variance is that within a
 sample, averaged over the samples, so a mean that drifts from output to output does not flatter the
-model. The mean squared error is then 1 for a model that predicts each field's spatial mean.
+model. The mean squared error is then 1 for a model that predicts each field's spatial mean. A
+patch has at least the variance of the grid that it was cut from, as it may be almost empty.
 """
 
 from __future__ import annotations
@@ -123,9 +124,12 @@ class ScoreScale:
                 ragged.measurable(alone) if self._is_ragged else alone
             )
             if f"{name}/mean" in moments and np.isfinite(moments[f"{name}/m2"]).all():
+                within = moments[f"{name}/m2"]
+                if name == TARGET and len(sample.whole_spread) == len(within):
+                    of_whole = moments[f"{name}/count"] * np.square(sample.whole_spread)
+                    within = np.maximum(within, of_whole)
                 is_field = bool(moments.get(f"{name}/axes"))
-                within = {f"{name}/m2": moments[f"{name}/m2"]} if is_field else {}
-                return _Measured(moments, within)
+                return _Measured(moments, {f"{name}/m2": within} if is_field else {})
         return None
 
     def _merged(self, parts: Sequence[_Measured | None]) -> _Measured | None:
