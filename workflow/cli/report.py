@@ -41,6 +41,8 @@ def _report(options: argparse.Namespace) -> int:
 
     run = load_run(options.folder)
     out = options.out or options.folder / "report.html"
+    if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
+        raise ConfigError(f"--out {out}: the file exists, and is no report. Choose a new one.")
     html = render_report(run)
     try:
         if options.out is None and out.is_symlink():  # an untrusted folder may link to any file

@@ -107,8 +107,10 @@ class Run(BaseRun):
         return self.checkpointer.budget.total_bytes if self.checkpointer else None
 
     def divergence(self) -> dict[str, Any] | None:
+        if self.checkpointer is None:  # training has not begun
+            return None
         losses = self.losses or self._losses_after_failure()
-        return find_divergence(losses, self.folder, self.training.steps) if losses else None
+        return find_divergence(losses, self.folder, self.training.steps)
 
     def _losses_after_failure(self) -> dict[str, dict[str, float]]:
         """Validate a run that failed early, perhaps because its gradients overflowed."""

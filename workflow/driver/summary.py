@@ -22,6 +22,7 @@ from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_m
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.membership.learner_group import LearnerMember
+from workflow.training.validation.scoring import AS_TRAINED
 from workflow.types import Key, StreamState
 from workflow.utils.warning_spool import UNLISTED
 
@@ -83,12 +84,12 @@ def summarise(run: DataContext) -> dict[str, Any]:
     if run.status != "failed" and (problem := _problem(run, balance)):
         run.fail(problem)
     if divergence := run.divergence():
-        log.warning("The run %s.", divergence["message"], extra=UNLISTED)
-        run.reason = "; ".join(filter(None, [run.reason.rstrip("."), divergence["message"]]))
+        run.reason = run.reason.rstrip(".")
+        run.fail(f"The run {divergence['message']}")
     _warn_of_unreached_limit(run)
     wall_s = time.time() - run.began
     training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
-    losses = run.losses
+    losses = {name: terms for name, terms in run.losses.items() if name != AS_TRAINED}
     agreed = Counter(run.digests.values()).most_common(1)
     steps = training.steps if training else 0
     samples = training.feed.pacing.samples if training else 0

@@ -14,6 +14,9 @@
 
 Inference needs neither the `resume` files nor the frames. A checkpoint without resume.json is
 incomplete: it has the weights, and a resume takes the rest from `resume_base`.
+
+A checkpoint is *good* if its validation has found it neither diverged nor worsened. A run folder
+stands for its newest checkpoint or, if that has diverged, for its last good one.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ from workflow.errors import CheckpointError
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
 from workflow.types import Array
-from workflow.utils.files import save_arrays
+from workflow.utils.files import replacing, save_arrays
 
 log = logging.getLogger(__name__)
 
@@ -61,11 +64,13 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # held-out outputs and the scores of new ones. See also `workflow.driver.checkpoints.upgrade`.
 FORMAT = 13
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
+WORSENED = "worsened"  # key of checkpoint.json: its loss is well above the initial one
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
 CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_writer.EarlierFrames`
 AVERAGE = "average/"  # starts the keys of averaged parameters in a learner's state
 MOMENTS, RESUME, REPLAY = "moments", "resume", "replay"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
+DAMAGED = "damaged-"  # prefix of one that a resume could not read, whose weights may be sound
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
 REGULAR_BEST = "regular_best"  # `BEST` before the extra comparison of a run that was stopped
 FIRST = ".weights-"  # prefix of a folder that `write_weights` has not finished
@@ -146,8 +151,8 @@ def write_checkpoint(
             _seal(torn, {INCOMPLETE: str(e) or repr(e), **facts}, files)
         _put(torn, final)
         for undone in folder.glob(f"{UNDONE}*") if advances else ():
-            _remove(undone)
-        _prune(folder, step=step, keep=keep, diverged=bool(facts.get(DIVERGED)))
+            _discard(undone)
+        _prune(folder, step=step, keep=keep, is_good=_has_good_verdict(facts))
     except (OSError, SafetensorError) as e:
         raise _write_error(final, e) from e
     finally:
@@ -192,7 +197,8 @@ def write_weights(
 
 def _with_context(facts: Mapping[str, Any], folder: Path, step: int) -> dict[str, Any]:
     """Add the format and the step. Weights that the model raised on inherit a divergence."""
-    inherited = {DIVERGED: True} if DIVERGED not in facts and _has_diverged(folder) else {}
+    inherits = DIVERGED not in facts and _newest_has_diverged(_written(folder)[::-1])
+    inherited = {DIVERGED: True} if inherits else {}
     return {"format": FORMAT, "step": step, **facts, **inherited}
 
 
@@ -300,9 +306,13 @@ def _save(arrays: Mapping[str, Array], file: Path) -> None:
 
 def _seal(torn: Path, facts: Mapping[str, Any], files: frame_files.Files) -> None:
     """Write checkpoint.json."""
-    facts = json.loads(_json({**facts, "files": files}))  # as a reader will see them
-    (torn / FACTS).write_text(json.dumps({**facts, CHECKSUM: _checksum(facts)}, indent=2) + "\n")
+    (torn / FACTS).write_text(_sealed({**facts, "files": files}))
     _on_disk(torn / FACTS, torn)
+
+
+def _sealed(facts: Mapping[str, Any]) -> str:
+    facts = json.loads(_json(facts))  # as a reader will see them
+    return json.dumps({**facts, CHECKSUM: _checksum(facts)}, indent=2) + "\n"
 
 
 def _remove_all_but(torn: Path, files: frame_files.Files) -> None:
@@ -326,14 +336,6 @@ def _newest_frames(folder: Path) -> frame_writer.EarlierFrames | None:
 
 def _is_complete(path: Path) -> bool:
     return (path / f"{RESUME}.json").exists()
-
-
-def _has_diverged(folder: Path) -> bool:
-    """Return whether the newest checkpoint in a checkpoints folder is marked as diverged."""
-    for path in _written(folder)[-1:]:
-        with suppress(CheckpointError):
-            return bool(read_metadata(path).get(DIVERGED))
-    return False
 
 
 def _written(folder: Path) -> list[Path]:
@@ -432,12 +434,12 @@ def checkpoint_path(run: Path, step: int) -> Path:
 
 
 def best_or_all(place: Path) -> Path:
-    """Return a run folder's best checkpoint if it keeps one that is intact, or else `place`."""
+    """Return a run folder's best checkpoint if it keeps one that is usable, or else `place`."""
     for path in list_checkpoints(place):
         if path != place and (step := best_step(path)) is not None:
-            with suppress(CheckpointError):
-                verify_checkpoint(checkpoint_path(place, step), frames=False)
-                return checkpoint_path(place, step)
+            best = checkpoint_path(place, step)
+            if best in usable_checkpoints(place) and _is_intact(best):
+                return best
         with suppress(CheckpointError):
             read_metadata(path)
             break
@@ -472,9 +474,12 @@ def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
 
     If none is intact, one is accepted whose damage is in files that `read` does not need.
-    Frames are not checked, because every reader can do without some.
+    Frames are not checked, because every reader can do without some. A diverged checkpoint is read
+    only if `place` names it.
     """
-    found, damaged = list_checkpoints(place), []
+    found, damaged = usable_checkpoints(place), []
+    if ends_diverged(place):
+        _report_divergence(place, found)
     for path in found:
         try:
             if len(found) > 1:
@@ -498,6 +503,19 @@ def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     )
 
 
+def _report_divergence(place: Path, usable: Sequence[Path]) -> None:
+    if not usable:
+        raise CheckpointError(
+            f"The run in {place} has diverged, and has no good checkpoint. Train it again with a "
+            "lower learners.optimizer.lr. To examine the diverged weights, name their checkpoint: "
+            f"{list_checkpoints(place)[0]}"
+        )
+    if place in usable:
+        log.warning("The weights of %s have diverged.", place)
+    else:
+        log.warning("The run has diverged. Using its last good checkpoint, %s.", usable[0])
+
+
 def verify_checkpoint(path: Path, *, frames: bool = True) -> None:
     """Raise CheckpointError if a file of a checkpoint, or with `frames` a frame, is damaged."""
     facts = read_metadata(path)
@@ -510,18 +528,8 @@ def verify_checkpoint(path: Path, *, frames: bool = True) -> None:
             raise _corrupt_error(path, f"a frame in {name} is missing or damaged")
 
 
-def last_good_checkpoint(folder: Path, *, before: int) -> Path | None:
-    """Return a run's newest intact checkpoint before a step that is not marked as diverged."""
-    for path in list_checkpoints(folder):
-        if _step(path) < before and _is_good(path):
-            return path
-    return None
-
-
-def _is_good(path: Path) -> bool:
+def _is_intact(path: Path) -> bool:
     try:
-        if read_metadata(path).get(DIVERGED):
-            return False
         verify_checkpoint(path, frames=False)
     except CheckpointError:
         return False
@@ -540,6 +548,72 @@ def decode_json(array: Array) -> Any:
 
 def _json(value: Any) -> str:
     return json.dumps(value, default=lambda number: number.item())  # NumPy scalars
+
+
+# ---------------------------------------------------------------- divergence
+
+
+def usable_checkpoints(place: Path) -> list[Path]:
+    """List those that a run folder may stand for, newest first, or `place` if it is one."""
+    found = list_checkpoints(place)
+    if place in found:
+        return found
+    if _newest_has_diverged(found):
+        return [path for path in found if _has_good_verdict(_facts_if_readable(path))]
+    return [path for path in found if not _facts_if_readable(path).get(DIVERGED)]
+
+
+def ends_diverged(place: Path) -> bool:
+    """Return whether a checkpoint, or the newest of a run folder, is marked as diverged."""
+    return _newest_has_diverged(list_checkpoints(place))
+
+
+def last_good_checkpoint(run: Path) -> Path | None:
+    """Return a run's newest checkpoint that is good and intact."""
+    return next(filter(_is_good, list_checkpoints(run)), None)
+
+
+def later_result(run: Path, *, after: int) -> Path | None:
+    """Return the newest usable and intact checkpoint that `retire_checkpoints` would retire."""
+    later = (path for path in usable_checkpoints(run) if _step(path) > after)
+    return next(filter(_is_intact, later), None)
+
+
+def revise_verdict(run: Path, step: int, verdict: Mapping[str, Any]) -> None:
+    """Tell a run's newest checkpoint whether the final weights, of `step`, have diverged.
+
+    If those were not saved, an earlier one takes the mark of divergence unless it is good.
+    """
+    for path in _written(run / FOLDER)[-1:]:
+        facts = _facts_if_readable(path)
+        if not facts or bool(facts.get(DIVERGED)) == verdict[DIVERGED]:
+            return
+        if facts["step"] < step and (_has_good_verdict(facts) or not verdict[DIVERGED]):
+            return
+        try:
+            with replacing(path / FACTS) as new:
+                new.write_text(_sealed({**facts, **verdict}))
+        except OSError as e:
+            log.error("%s: cannot record whether its weights have diverged: %s", path, e)
+
+
+def _newest_has_diverged(newest_first: Sequence[Path]) -> bool:
+    readable = filter(None, map(_facts_if_readable, newest_first))
+    return any(facts.get(DIVERGED) for facts in islice(readable, 1))
+
+
+def _has_good_verdict(facts: Mapping[str, Any]) -> bool:
+    return facts.get(DIVERGED) is False and not facts.get(WORSENED)
+
+
+def _is_good(path: Path) -> bool:
+    return _has_good_verdict(_facts_if_readable(path)) and _is_intact(path)
+
+
+def _facts_if_readable(path: Path) -> dict[str, Any]:
+    with suppress(CheckpointError):
+        return read_metadata(path)
+    return {}
 
 
 # ---------------------------------------------------------------- atomic file operations
@@ -564,7 +638,17 @@ def retire_checkpoints(folder: Path, *, after: int) -> None:
             path.rename(folder / f"{UNDONE}{path.name}")
 
 
-def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
+def _discard(undone: Path) -> None:
+    """Delete a checkpoint that was rolled back, or set it aside if that was for its damage."""
+    if _facts_if_readable(undone).get(DIVERGED) or _is_intact(undone):
+        _remove(undone)
+        return
+    name = DAMAGED + undone.name.removeprefix(UNDONE)
+    _remove(undone.with_name(name))
+    undone.rename(undone.with_name(name))
+
+
+def _prune(folder: Path, *, step: int, keep: int, is_good: bool) -> None:
     """Keep the newest `keep` checkpoints up to `step`, the best, and the last good one.
 
     Incomplete checkpoints do not count, and only the newest checkpoint may be one.
@@ -574,7 +658,7 @@ def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
     incomplete = {path for path in there if _lacks_rest(path)}
     kept = [path for path in earlier if path not in incomplete][-keep:] + earlier[-1:]
     kept += incomplete.difference(earlier)  # a run that is ending has saved its weights meanwhile
-    if diverged:
+    if not is_good:
         kept += islice(filter(_is_good, reversed(earlier)), 1)
     best = {step for path in kept for step in best_steps(path)}
     kept += [path for path in earlier if _step(path) in best]

@@ -12,11 +12,13 @@ from benchmarks.faults.mean_learner import Learner
 from learners.replay import Shard
 from tests.support.runs import use_single_steps
 from transforms.normalise import RunningNormaliser
+from workflow.cli import main
 from workflow.driver import launch
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint
 from workflow.driver.run import Run
 from workflow.errors import DataError
+from workflow.state.checkpoint import DIVERGED, revise_verdict
 from workflow.state.ledger import Ledger
 
 SHORT = "limits.max_steps=8", "learners.checkpoint_every=4"
@@ -111,6 +113,7 @@ def test_a_stop_before_the_first_step_keeps_later_checkpoints(run_light):
             run.ask_to_stop(signal.SIGTERM)
 
     folder = run_light(*SHORT, inline=True).folder
+    revise_verdict(folder, 8, {DIVERGED: True})
     saved = resume.find(folder / "checkpoints/step-000004")
     resume.prepare_folder(saved, None)
     built = launch.load_plan(folder / "config.yaml")
@@ -132,3 +135,34 @@ def test_a_resume_on_a_full_disk_keeps_the_config(run_light, monkeypatch):
         billow.resume(folder, LONGER, inline=True)
     assert (folder / "config.yaml").read_text() == before
     assert not [*folder.glob(".config*")]
+
+
+@pytest.mark.medium
+def test_an_older_checkpoint_is_resumed_only_in_a_new_folder(run_light, tmp_path, capsys):
+    folder = run_light(*SHORT, inline=True).folder
+    before = digest(folder)
+    command = ["run", "--resume", str(folder / "checkpoints/step-000004"), "--inline", LONGER]
+    assert main(command) == 2
+    assert "would delete the later step-000008" in capsys.readouterr().err
+    assert main([*command, "--out", str(tmp_path / "branch")]) == 0
+    assert (names(folder), digest(folder)) == (["step-000004", "step-000008"], before)
+    assert (folder / "summary.json").exists()
+
+
+@pytest.mark.medium
+def test_a_resume_keeps_the_weights_of_a_damaged_checkpoint(run_light):
+    folder = run_light(*SHORT, inline=True).folder
+    final = folder / "checkpoints/step-000008"
+    weights = (final / "weights.safetensors").read_bytes()
+    (final / "resume.json").write_text("{")
+    billow.resume(folder, "limits.max_steps=6", inline=True)
+    assert names(folder) == ["damaged-step-000008", "step-000004", "step-000006"]
+    assert (final.with_name("damaged-step-000008") / "weights.safetensors").read_bytes() == weights
+
+
+def test_a_report_does_not_replace_a_model(run_light):
+    folder = run_light(*SHORT, inline=True).folder
+    model = folder / "checkpoints/step-000008/weights.safetensors"
+    weights = model.read_bytes()
+    assert main(["report", str(folder), "--out", str(model)]) == 2
+    assert model.read_bytes() == weights

@@ -17,14 +17,15 @@ from tests.integration.driver.test_checkpoint_safety import fail_once, names
 from tests.support.plugins.large_frames import write_config
 from tests.support.runs import run_in, use_single_steps
 from workflow.cli import main
-from workflow.driver.checkpoints import resume
-from workflow.errors import CheckpointError, ClusterLost, NodeLost, QuorumError, StreamError
+from workflow.errors import ClusterLost, NodeLost, QuorumError, StreamError
 from workflow.runtime.executor import InlineExecutor
 from workflow.state import frame_files, frame_writer
 from workflow.state.checkpoint import (
+    DIVERGED,
     frame_locations,
     list_checkpoints,
     read_metadata,
+    revise_verdict,
     verify_checkpoint,
 )
 from workflow.state.run_lock import LOCK
@@ -343,7 +344,7 @@ def test_an_intact_checkpoint_is_not_given_up_for_an_earlier_damaged_one(stopped
     shutil.copy(file, tmp_path / "own").replace(file)  # the later checkpoint may link to it
     flip(file, offset)
     before = contents(stopped)
-    with pytest.raises(CheckpointError, match="Add `out`"):
+    with pytest.raises(billow.ConfigError, match="would delete the later step-000008"):
         billow.resume(old, "limits.max_steps=6", inline=True)
     summary = billow.resume(old, "limits.max_steps=6", inline=True, out=tmp_path / "new").summary
     assert (summary["training_steps"], summary["damaged_frames"]) == (6, 1)
@@ -354,6 +355,7 @@ def test_an_intact_checkpoint_is_not_given_up_for_an_earlier_damaged_one(stopped
 @pytest.mark.parametrize("name", ["step-000004", "step-000008"])
 @pytest.mark.parametrize("owner", [TorchLearner, Shard, TimeWindows])
 def test_a_refused_resume_changes_nothing(stopped, monkeypatch, owner, name):
+    revise_verdict(stopped, 8, {DIVERGED: name == "step-000004"})
     before = contents(stopped)
     monkeypatch.setattr(owner, "load_state", raising(RuntimeError("it does not fit")))
     with pytest.raises(billow.RunFailed, match="it does not fit"):
@@ -374,7 +376,8 @@ def test_a_refused_resume_keeps_the_recording_and_the_producers_files(run_small,
 
 @pytest.mark.medium
 def test_a_resume_that_takes_no_step_keeps_the_later_checkpoints(stopped, monkeypatch):
+    revise_verdict(stopped, 8, {DIVERGED: True})
     monkeypatch.setattr("workflow.driver.run.Run._supervise", raising(StreamError("injected")))
     with pytest.raises(billow.RunFailed, match="injected"):
         billow.resume(stopped / "checkpoints/step-000004", "limits.max_steps=10", inline=True)
-    assert read_metadata(resume.find(stopped).path)["step"] == 8
+    assert list_checkpoints(stopped)[0].name == "step-000008"

@@ -100,7 +100,7 @@ def test_the_last_good_checkpoint_outlasts_one_that_could_not_be_validated(tmp_p
     good = write(tmp_path, 1, keep=1, diverged=False)
     write(tmp_path, 2, keep=1, diverged=True)
     write(tmp_path, 3, keep=1)
-    assert checkpoint.last_good_checkpoint(tmp_path, before=4) == good
+    assert checkpoint.last_good_checkpoint(tmp_path) == good
     write(tmp_path, 4, keep=1, diverged=False)
     assert names(tmp_path) == ["step-000004"]
 

@@ -30,7 +30,7 @@ from workflow.monitor.wording import (
 )
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import verdict
-from workflow.state.checkpoint import INCOMPLETE, list_checkpoints, read_metadata
+from workflow.state.checkpoint import INCOMPLETE, read_metadata, usable_checkpoints
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger_entries import format_bytes
@@ -80,7 +80,7 @@ def _status(summary: Summary) -> str:
     if ending_kind(summary) == KeyboardInterrupt.__name__:
         return "aborted by a second Ctrl-C, without a complete final checkpoint"
     if summary["status"] == "failed":
-        return f"{state}: {reason}"
+        return f"failed: {reason}"
     return f"{state} ({reason or 'the source has no more data'})"
 
 
@@ -274,7 +274,7 @@ def _repeats(warning: str, reason: str) -> bool:
 
 
 def _weights(summary: Summary, folder: Path) -> str:
-    for path in list_checkpoints(folder):
+    for path in usable_checkpoints(folder):
         with suppress(CheckpointError, KeyError):
             facts = read_metadata(path)
             text = f"{short_path(path)}, digest {facts['weights_digest']}"
@@ -283,4 +283,4 @@ def _weights(summary: Summary, folder: Path) -> str:
             if summary.get("weights_agree") is False:
                 text += "; they were NOT equal in all learners"
             return text
-    return "none were saved"
+    return "none are good" if summary.get("divergence") else "none were saved"

@@ -25,7 +25,11 @@ def next_commands(summary: Mapping[str, Any], folder: Path) -> Iterator[tuple[st
         if (diagnosis := stored_diagnosis(folder)) and diagnosis.incidents:
             yield "to diagnose", billow_command("diagnose", folder)
     steps = summary["training_steps"]
-    is_sound = summary["status"] != "failed" and not summary.get("divergence")
+    is_sound = summary["status"] != "failed"
+    if divergence := summary.get("divergence"):
+        good = divergence["last_good_checkpoint"]
+        is_sound = bool(good)
+        steps = int(good.removeprefix("step-").partition(".")[0]) if good else steps
     if is_sound and steps and list_checkpoints(folder):
         if summary.get("baselines"):  # only such models can be evaluated
             yield "to evaluate", billow_command("evaluate", folder)

@@ -289,7 +289,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 results = gather_results(self._executor, awaited, within_s=FAILED_S)
                 if results[DIGEST] == digest_of_weights(weights.state):
                     losses = self._validation.after_failure(source.node, weights.moments)
-                    verdict = checkpoint_verdict(losses)
+                    verdict = checkpoint_verdict(losses, self._folder)
         with suppress(OnlyWeightsSaved), self.budget.counting(weights.step):
             write_checkpoint(
                 self._folder / "checkpoints",
@@ -448,7 +448,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Return the metadata on the validation loss, unless a learner scored other weights."""
         if any(snapshot.helpers.get(name, digest) != digest for name in snapshot.losses.learners()):
             return {}
-        return self._validation.verdict(snapshot.losses)
+        return self._validation.verdict(snapshot.losses, self._folder)
 
     def _start_write(self, snapshot: RunSnapshot) -> None:
         self._writing_step = snapshot.step

@@ -55,7 +55,7 @@ def finished_summary(
         iterations: The number of outputs that its source has now, if that is known.
     """
     summary = read_summary(folder)
-    if summary is None or summary.get("status") == "failed":
+    if summary is None or summary.get("status") == "failed" or summary.get("divergence"):
         return None
     before = load_config(folder / "config.yaml")
     if _settings_of_work(before) != _settings_of_work(config):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,10 +12,17 @@ from typing import Any, NamedTuple
 
 from workflow.abilities.model_abilities import wants_context
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
-from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
-from workflow.state.divergence import has_diverged
+from workflow.state.checkpoint import (
+    DIVERGED,
+    WORSENED,
+    ends_diverged,
+    last_good_checkpoint,
+    read_metadata,
+    revise_verdict,
+)
+from workflow.state.divergence import DIVERGED_FACTOR, WORSENED_FACTOR, has_risen
 from workflow.training.membership.learner_group import LearnerGroup
-from workflow.training.validation.scoring import Terms, WindowLosses
+from workflow.training.validation.scoring import AS_TRAINED, Terms, WindowLosses
 from workflow.training.validation.validator import Validator, share_losses
 from workflow.types import Array
 
@@ -48,14 +56,19 @@ class LossCalls:
         return {call.node.name for call in (*self.first, *self.last)}
 
     def results(self, executor: Executor) -> dict[str, Terms]:
-        """Return the "first" and the "last" losses of completed calls, or {} if one is unknown."""
+        """Return the losses "first", "last" and `AS_TRAINED` of completed calls, or else {}."""
 
-        def mean(calls: Sequence[ActorFuture]) -> Terms:
-            return WindowLosses.join([executor.fetch(call.reference) for call in calls]).mean()
+        def joined(calls: Sequence[ActorFuture]) -> WindowLosses:
+            return WindowLosses.join([executor.fetch(call.reference) for call in calls])
 
         if (self.first or self.known_first) and self.last:
             with suppress(Exception):  # an error in the model must not cost the checkpoint
-                return {"first": self.known_first or mean(self.first), "last": mean(self.last)}
+                last = joined(self.last)
+                return {
+                    "first": self.known_first or joined(self.first).mean(),
+                    "last": last.mean(),
+                    AS_TRAINED: last.mean_as_trained(),
+                }
         return {}
 
 
@@ -99,10 +112,10 @@ class CheckpointValidation:
             return self._first
         return None
 
-    def verdict(self, calls: LossCalls) -> dict[str, Any]:
+    def verdict(self, calls: LossCalls, folder: Path) -> dict[str, Any]:
         """Return the checkpoint metadata for completed calls, and keep their initial loss."""
         losses = calls.results(self._executor)
-        verdict = checkpoint_verdict(losses)
+        verdict = checkpoint_verdict(losses, folder)
         self._first = None
         if self._keeps_first and calls.conditions and losses and not verdict[DIVERGED]:
             self._first = calls.conditions, losses["first"]
@@ -142,31 +155,49 @@ class CheckpointValidation:
         )
 
 
-def checkpoint_verdict(losses: Mapping[str, Terms]) -> dict[str, Any]:
-    """Return the checkpoint metadata for `LossCalls.results`."""
+def checkpoint_verdict(losses: Mapping[str, Terms], folder: Path) -> dict[str, Any]:
+    """Return the metadata for `LossCalls.results` of the newest weights of a run folder.
+
+    Weights that have exploded often collapse to a constant, whose loss is about the initial one. So
+    a divergence lasts until the loss is near that of the last good checkpoint again.
+    """
     if not losses:
         return {}
-    if has_diverged(losses["first"]["total"], losses["last"]["total"]):
+    first, last = losses["first"]["total"], losses["last"]["total"]
+    exceeds = partial(has_risen, last=last, as_trained=losses[AS_TRAINED]["total"])
+    if exceeds(first, factor=DIVERGED_FACTOR):
         return {DIVERGED: True}
-    return {DIVERGED: False, LOSS: losses["last"]["total"]}
+    good = last_good_checkpoint(folder) if ends_diverged(folder) else None
+    if good and exceeds(read_metadata(good).get(LOSS, first), factor=WORSENED_FACTOR):
+        return {DIVERGED: True}
+    return {DIVERGED: False, WORSENED: exceeds(first, factor=WORSENED_FACTOR), LOSS: last}
 
 
 def find_divergence(losses: Mapping[str, Terms], folder: Path, step: int) -> dict[str, Any] | None:
-    """Return the summary's `divergence`: the last good checkpoint and a message, or None."""
-    if losses.keys() != {"first", "last"}:
-        return None
-    first = losses["first"]["total"]
-    last = losses["last"]["total"]
-    if not has_diverged(first, last):
-        return None
-    good = last_good_checkpoint(folder, before=step)
-    if good is None:
-        advice = "there is no good checkpoint"
+    """Return the summary's `divergence`: the last good checkpoint and a message, or None.
+
+    The final `losses` are on all validation samples, so they overrule the newest checkpoint's
+    verdict. If they are unknown, that verdict decides.
+    """
+    if losses:
+        verdict = checkpoint_verdict(losses, folder)
+        revise_verdict(folder, step, verdict)
+        if not verdict[DIVERGED]:
+            return None
+        first, last = losses["first"]["total"], losses["last"]["total"]
+        change = f"went from {first:.4g} to {last:.4g}"
+        if last < DIVERGED_FACTOR * first:
+            change = f"exploded, and has only come back to {last:.4g}"
+    elif ends_diverged(folder):
+        change = "of its checkpoints has exploded"
     else:
-        loss = read_metadata(good).get(LOSS)
-        measured = "not validated" if loss is None else f"validation loss {loss:.4g}"
-        advice = f"the last good checkpoint is {good.name} ({measured})"
+        return None
+    good = last_good_checkpoint(folder)
+    advice = "there is no good checkpoint"
+    if good is not None:
+        loss = read_metadata(good).get(LOSS, math.nan)
+        advice = f"the last good checkpoint is {good.name} (validation loss {loss:.4g})"
     return {
         "last_good_checkpoint": good and good.name,
-        "message": f"diverged: the validation loss went from {first:.4g} to {last:.4g}; {advice}",
+        "message": f"diverged: the validation loss {change}; {advice}",
     }

@@ -55,13 +55,13 @@ from workflow.state.checkpoint import (
     best_steps,
     checkpoint_path,
     decode_json,
+    later_result,
     list_checkpoints,
     read_checkpoint,
     read_metadata,
     read_newest_valid,
     resume_base,
     retire_checkpoints,
-    verify_checkpoint,
 )
 from workflow.state.frame_files import LostSource
 from workflow.state.journal_reader import events_reversed
@@ -156,7 +156,7 @@ class LoadedCheckpoint:
 
 
 def find(place: Path) -> LoadedCheckpoint:
-    """Load the newest checkpoint of a run, skipping damaged ones with a warning."""
+    """Load the newest checkpoint of a run, skipping damaged and diverged ones with a warning."""
     if (place / "manifest.json").exists() and not list_checkpoints(place):
         command = billow_command("run", place / "config.yaml", "--out", place, "--continue")
         raise CheckpointError(f"{place} has no usable checkpoint. To start it again: {command}")
@@ -183,8 +183,8 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
     `driver_dead`, the run's lock has shown that a recent heartbeat is not a sign of life.
 
     Raises:
-        ConfigError: The run is still running and `out` is None, or `out` is unusable.
-        CheckpointError: The checkpoint lacks frames, and would replace a later, intact one.
+        ConfigError: `out` is unusable. Or it is None, and the run is still running or has a later
+            checkpoint that is sound.
     """
     state = confirmed_status(saved.home) if out is None and not driver_dead else None
     if state is not None and not state.over:
@@ -197,26 +197,18 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
         folder = make_run_folder(out, "")
         copy_run(saved, folder)
     else:
-        _check_worth_returning_to(saved)
+        _check_loses_no_result(saved)
         _clear_folder(saved, folder)
     return folder
 
 
-def _check_worth_returning_to(saved: LoadedCheckpoint) -> None:
-    """Refuse to discard an intact checkpoint for an earlier one that has lost frames."""
-    found = list_checkpoints(saved.home)
-    later = found[: found.index(saved.path)] if saved.path in found else []
-    if not later or stored.is_intact(saved.rest.arrays.values()):
-        return
-    for path in later:
-        try:
-            verify_checkpoint(path)
-        except CheckpointError:
-            continue
-        raise CheckpointError(
-            f"{saved.path} has missing or damaged frames, and resuming from it here would delete "
-            f"the intact {path.name}. Add --out to resume from it in a new folder, or continue "
-            f"from the newest checkpoint: {billow_command('run', '--resume', saved.home)}"
+def _check_loses_no_result(saved: LoadedCheckpoint) -> None:
+    """Refuse to train on from a checkpoint in its own folder if that deletes a later, sound one."""
+    if later := later_result(saved.home, after=saved.facts["step"]):
+        elsewhere = billow_command("run", "--resume", saved.path, "--out", "NEWFOLDER")
+        raise ConfigError(
+            f"Resuming from {saved.path.name} in {saved.home} would delete the later "
+            f"{later.name}. Continue in a new folder: {elsewhere}"
         )
 
 

@@ -27,6 +27,7 @@ from workflow.windows.steps import single_step
 Arrays = Mapping[str, Array]
 Terms = dict[str, float]  # loss terms by name, including "total"
 
+AS_TRAINED = "last as trained"  # beside "first" and "last": the latter in the units of training
 PART = "|"  # many or stored samples of a window are evaluated in parts "<window>|<index>"
 
 
@@ -112,11 +113,17 @@ class WindowLosses:
         by_term = {name: {part: own[name] for part, own in self.terms.items()} for name in names}
         return {name: self._mean(values, list(values)) for name, values in by_term.items()}
 
+    def mean_as_trained(self) -> Terms:
+        """Like `mean`, in the units of the training loss."""
+        if self.as_trained.keys() != self.terms.keys():
+            return self.mean()
+        return replace(self, terms=self.as_trained).mean()
+
     def training_factors(self) -> Terms:
         """Return what takes each term of the training loss to the scale of these losses."""
         if self.as_trained.keys() != self.terms.keys():
             return {}
-        own, trained = self.mean(), replace(self, terms=self.as_trained).mean()
+        own, trained = self.mean(), self.mean_as_trained()
         factors = {n: own[n] / value for n, value in trained.items() if n in own and value > 0}
         return {name: factor for name, factor in factors.items() if 0 < factor < math.inf}
 

@@ -54,7 +54,13 @@ from workflow.training.validation.new_outputs import (
 from workflow.training.validation.previews import FieldPreview, Pictures, Previews
 from workflow.training.validation.rollout_monitor import RolloutMonitor
 from workflow.training.validation.rollouts import RolloutResult
-from workflow.training.validation.scoring import LossRequest, Normalisation, Terms, WindowLosses
+from workflow.training.validation.scoring import (
+    AS_TRAINED,
+    LossRequest,
+    Normalisation,
+    Terms,
+    WindowLosses,
+)
 from workflow.training.validation.whole_outputs import WholeOutputs
 from workflow.types import Array, Sample
 from workflow.utils.prefixes import under
@@ -331,8 +337,8 @@ class Validator:
             in_haste: Whether a signal has asked the run to stop.
 
         Returns:
-            The losses of the "first" and the "last" weights on all samples, or {} if the learner
-            failed or was too slow.
+            The losses of the "first" and the "last" weights on all samples, and `AS_TRAINED`, or {}
+            if the learner failed or was too slow.
         """
         if not self.can_validate(moments):
             return {}
@@ -376,7 +382,11 @@ class Validator:
         if "preview" in results:
             self._record_preview(step, results["preview"], best.step if best else None)
         self._scored = results["last"].count
-        return {"first": results["first"].mean(), "last": results["last"].mean()}
+        return {
+            "first": results["first"].mean(),
+            "last": results["last"].mean(),
+            AS_TRAINED: results["last"].mean_as_trained(),
+        }
 
     def scores(self, steps: int) -> dict[str, Any]:
         """Return the entries of summary.json on baselines. The least optimistic one leads."""
