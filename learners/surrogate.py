@@ -39,7 +39,7 @@ from learners.inference.function import PhysicalFunction
 from learners.inference.parameters import Named, as_dict, device_of
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
-from learners.inference.self_check import verify, verify_weights
+from learners.inference.self_check import difference, verify, verify_weights
 from learners.inference.trained import physical_dtype
 from learners.networks import (
     Device,
@@ -77,9 +77,11 @@ from workflow.state.checkpoint import (
 from workflow.state.source_facts import resume_arrays, source_facts, stored_extremes
 from workflow.types import Array
 from workflow.utils.commands import billow_command
+from workflow.utils.credentials import hide_credentials, hide_in_text
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.utils.prefixes import under as under
+from workflow.utils.tracebacks import describe_error
 from workflow.windows.rollout import library_of
 from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET, single_step
 
@@ -501,6 +503,8 @@ def export(place: Path, out: Path, *, allow_changed_code: bool = False) -> dict[
     check_new_path(out)
     checkpoint, arrays, about = contents(place)
     verify_contents(arrays, about, checkpoint, allow_changed_code)
+    check_without_credentials(arrays, about)
+    about = public_header(about)
     write_file(out, serialise(with_few_examples(arrays), about))
     return about
 
@@ -537,6 +541,35 @@ def verify_contents(
     with plugin_code.changed_code(allowed=allow_changed_code):
         verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
         plugin_code.verify_definitions(about, plugin_code.TRANSFORMS)
+
+
+def public_header(about: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a header without the credentials in the arguments of its plug-ins."""
+    specs = {part: about[part] for part in ("model", "normaliser", "transforms") if part in about}
+    return {**about, **hide_credentials(specs)}
+
+
+def check_without_credentials(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> None:
+    """Raise ConfigError unless the `public_header` builds the same model."""
+    public = public_header(about)
+    if public["model"] == about["model"]:
+        return
+
+    def self_check(header: Mapping[str, Any]) -> str | None:
+        built = assemble(arrays, header, cpu=True)
+        return difference(built.model, built.network, header)
+
+    expected = self_check(about)
+    try:
+        problem = "" if self_check(public) == expected else "it gives another output"
+    except Exception as e:  # the user's code can raise anything
+        problem = hide_in_text(describe_error(e))
+    if problem:
+        raise ConfigError(
+            f"An export holds no password or token, but the model needs one of its arguments: "
+            f"with {public['model']}, {problem}. Let its code read the value from an environment "
+            "variable if it gets '***', or export to ONNX or TorchScript."
+        )
 
 
 def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:

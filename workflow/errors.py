@@ -18,7 +18,8 @@
     │   └── NonFiniteLoss           the loss or its gradient is NaN or infinite in every step
     ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
     └── CheckpointError             a checkpoint is missing, corrupt, incompatible or unwritable
-        └── ChangedCode             its model no longer has the code of its training
+        ├── ChangedCode             its model no longer has the code of its training
+        └── UntrustedCode           it names code that the user has not allowed
 
 Messages say what is wrong, where, and what to do. Exceptions from a third-party engine are
 translated in the module that wraps the engine.
@@ -140,3 +141,7 @@ class CheckpointError(BillowError):
 
 class ChangedCode(CheckpointError):
     """The code of a model or of its transforms is no longer that of its training."""
+
+
+class UntrustedCode(CheckpointError):
+    """An export, or the run of another user, names code outside the trusted packages."""

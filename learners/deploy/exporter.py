@@ -79,6 +79,8 @@ class Exporter:
     ) -> None:
         if options.format == "torchscript":
             torchscript.require_torchscript()
+        if options.format == "safetensors":  # whoever loads it builds the model
+            files.check_without_credentials(arrays, about)
         arrays = files.with_few_examples(arrays)
         self._loss = loss
         self._options, self._original = options, (arrays, about)
@@ -301,11 +303,11 @@ class _File:
             listed = {name: {"kind": w.kind, "shape": list(w.shape)} for name, w in encoded.items()}
             self.about["encoded"] = listed
         if graph is None:
-            self.content = files.serialise(self.arrays, self.about)
+            self.content = files.serialise(self.arrays, files.public_header(self.about))
             return
         if isinstance(graph, torchscript.Script):
             self.about["torchscript"] = {"inputs": graph.inputs, "outputs": graph.outputs}
-            self.content = graph.serialise(self.about)
+            self.content = graph.serialise(files.public_header(self.about))
             return
         from learners.deploy import onnx_file, onnx_kernels
 
@@ -314,7 +316,7 @@ class _File:
         if sum(array.size for array in examples.values()) > 2**13:  # they would outweigh weights
             self.arrays |= {key: array[-1:] for key, array in examples.items()}
         model = onnx_kernels.with_kernels(graph.model, encoded)
-        self.content = onnx_file.serialise(model, self.arrays, self.about)
+        self.content = onnx_file.serialise(model, self.arrays, files.public_header(self.about))
 
 
 def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Array]:

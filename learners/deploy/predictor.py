@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from learners.inference.function import UnitlessOutput
 from learners.inference.methods import declared_methods
 from learners.inference.novelty import USUAL_NOVELTY, root_mean_square, standardised
 from learners.inference.self_check import verify
-from learners.inference.trust import load_trusted
+from learners.inference.trust import load_trusted, naming_the_flag
 from learners.runtime.environment import deterministic_torch
 from workflow import plugins
 from workflow.abilities.context_arrays import is_context
@@ -77,7 +76,7 @@ class Predictor:
         self._trust = trust
         self._blocks: Blocks | None = None
         self.load(path)
-        with _naming_the_flag():  # an ONNX export builds these on first use
+        with naming_the_flag():  # an ONNX export builds these on first use
             self._model, self._needs, available, self._cloud = self._describe()
             _ = self._surrogate.normaliser
         refuse_collating(self._model, "billow infer")
@@ -120,7 +119,7 @@ class Predictor:
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
-        with _naming_the_flag(), deterministic_torch(self._threads):
+        with naming_the_flag(), deterministic_torch(self._threads):
             self._surrogate = surrogate.load_checked(path, self._trust, lambda *_: None)
             if self._recurrent:
                 self._surrogate, self.memory = self._surrogate.recurrent()
@@ -136,7 +135,7 @@ class Predictor:
 
     def surrogate(self) -> surrogate.Surrogate:
         """Return the model; raise CheckpointError if its code is not trusted."""
-        with _naming_the_flag():
+        with naming_the_flag():
             _ = self._surrogate.model
         return self._surrogate
 
@@ -144,7 +143,7 @@ class Predictor:
         """Build the run's transforms, without data augmentation and random patches."""
         guard = plugins.guarded(partial(load_trusted, str(self._path), self._trust))
         specs = self.about["transforms"]
-        with _naming_the_flag(), guard:
+        with naming_the_flag(), guard:
             stages = [plugins.build(spec, f"{self._path}: transforms") for spec in specs]
         stages = [stage.one_step() if supports(stage, Unrolls) else stage for stage in stages]
         return tuple(stage for stage in stages if not augments(stage))
@@ -232,7 +231,7 @@ class Predictor:
             known = self._rms_from_moments(name, arrays[name])
             return self._rms(seen(name)) if known is None else known
 
-        with _naming_the_flag(), deterministic_torch(self._threads):
+        with naming_the_flag(), deterministic_torch(self._threads):
             errors = [self._error(n, outputs[n], seen(n)) for n in outputs if n in names]
             if None in errors or not errors:
                 errors = (
@@ -321,13 +320,3 @@ def _only_sample(batch: Array) -> Array:
             "axis of samples, which squeeze() without a dimension removes."
         )
     return batch[0, ...]
-
-
-@contextmanager
-def _naming_the_flag() -> Iterator[None]:
-    """Reword advice about the `trust` argument for the command line."""
-    try:
-        yield
-    except CheckpointError as e:
-        advice = r"load the file with trust=\(.*?'(\w+)',?\)"
-        raise CheckpointError(re.sub(advice, r"add --trust \1", str(e))) from e

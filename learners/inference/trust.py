@@ -1,14 +1,21 @@
-"""Decide which code an exported model may name. The file chooses the arguments, too."""
+"""Decide which code an export or another user's run may name. It chooses the arguments, too."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from workflow.errors import CheckpointError
+from workflow import plugins
+from workflow.errors import UntrustedCode
+from workflow.utils.commands import spelled
 from workflow.utils.saved_objects import is_saved
 
 OURS = ("learners", "transforms")
@@ -18,7 +25,7 @@ ACTIVATIONS = ("elu", "gelu", "leaky_relu", "relu", "sigmoid", "silu", "softplus
 
 
 def load_trusted(file: str, trust: tuple[str, ...], use: str, load: Callable[[], Any]) -> Any:
-    """Return `load()`, the object named `use`, or raise CheckpointError if it is not trusted.
+    """Return `load()`, the object named `use`, or raise UntrustedCode if it is not trusted.
 
     Billow's plug-ins and networks, and torch's layers and losses, are always trusted. Other objects
     must be defined in a package in `trust`; being imported there is not enough.
@@ -29,7 +36,7 @@ def load_trusted(file: str, trust: tuple[str, ...], use: str, load: Callable[[],
     package = module.partition(".")[0]
     of_torch = module in TORCH or module.startswith("torch.nn.modules.")
     if package not in (*OURS, *trust) and not of_torch:
-        raise CheckpointError(
+        raise UntrustedCode(
             f"{file} names the plug-in '{use}', which is outside the trusted packages "
             f"({', '.join((*OURS, *trust))}). If you trust that package, load the file with "
             f"trust={(*trust, package)}."
@@ -46,8 +53,44 @@ def load_trusted(file: str, trust: tuple[str, ...], use: str, load: Callable[[],
     else:
         safe = home in OURS and dataclasses.is_dataclass(found)
     if not safe and home not in trust:
-        raise CheckpointError(
+        raise UntrustedCode(
             f"{file} names '{use}' (defined in '{origin}'), which is not a model, layer or loss "
             "of a trusted package."
         )
     return found
+
+
+@contextmanager
+def naming_the_flag() -> Iterator[None]:
+    """Reword advice about the `trust` argument for a command."""
+    try:
+        yield
+    except UntrustedCode as e:
+        advice = re.search(r"load the file with trust=\(.*?'(\w+)',?\)", str(e))
+        if advice is None:
+            raise
+        flag = spelled(f"--trust {advice[1]}")
+        raise UntrustedCode(str(e).replace(advice[0], f"add {flag}")) from e
+
+
+def is_of_another_user(place: Path) -> bool:
+    """Return whether a run folder or checkpoint, or a file in it that names code, is not ours."""
+    place = place.resolve()
+    run = place.parent.parent if place.parent.name == "checkpoints" else place
+    parts = [place, run / "config.yaml", *place.glob("checkpoints/*/checkpoint.json")]
+    for part in [*parts, place / "checkpoint.json"]:
+        with suppress(OSError):  # a run deletes its older checkpoints
+            if part.stat().st_uid != os.geteuid():
+                return True
+    return False
+
+
+@contextmanager
+def guarding_run(place: Path, trust: Sequence[str]) -> Iterator[None]:
+    """If a run belongs to another user, let the body import only what an export could."""
+    if not is_of_another_user(place):
+        yield
+        return
+    guard = partial(load_trusted, f"{place} belongs to another user, and", tuple(trust))
+    with naming_the_flag(), plugins.guarded(guard):
+        yield

@@ -28,6 +28,7 @@ from producers.settings import SimulationSettings
 from workflow import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
 from workflow.utils import tcp
+from workflow.utils.files import STDERR, make_log_private
 from workflow.utils.tcp import Connection, Idle, MessageKind
 from workflow.utils.warning_spool import UNLISTED
 
@@ -129,21 +130,26 @@ def _wait_for_hosts(
 ) -> list[JoinedHost]:
     joined: list[JoinedHost] = []
     missing = setup.hosts - 1
-    command = join_command(listener, secret)
+    command = join_command(listener)
+    if os.environ.get(TOKEN):
+        with_token = f"{command}   (with {TOKEN} set to the same value)"
+    else:
+        with_token = f"{TOKEN}={secret} {command}"  # other users could read an argument
+        make_log_private(STDERR)
     log.warning(
         "%s: waiting for %d more host%s of %d. On each, run: %s",
         type(setup).__name__,
         missing,
         "s" * (missing > 1),
         setup.hosts,
-        command,
+        with_token,
         extra=UNLISTED,  # the token must not reach the page or a report
     )
     patience = tcp.timeout_after(
         setup.join_s,
         f"{type(setup).__name__}: timed out after {setup.join_s:g} s waiting for {missing} of "
-        f"{setup.hosts} hosts to join. Run `{command}` on each of the other hosts while the "
-        "producer waits, or set hosts: 1.",
+        f"{setup.hosts} hosts to join. Run `{command}` with the token on each of the other "
+        "hosts while the producer waits, or set hosts: 1.",
     )
 
     def idle() -> None:
@@ -229,16 +235,11 @@ def _connect(
     )
 
 
-def join_command(listener: socket.socket, secret: str) -> str:
+def join_command(listener: socket.socket) -> str:
     """Return the command that joins a host to this run."""
     host, port = listener.getsockname()[:2]
     host = socket.gethostname() if host in ("0.0.0.0", "::") else _bracket(host)
-    known = (
-        f"   (with {TOKEN} set to the same value)"
-        if os.environ.get(TOKEN)
-        else f" --token {secret}"
-    )
-    return f"billow join {host}:{port}{known}"
+    return f"billow join {host}:{port}"
 
 
 def accept_host(

@@ -17,6 +17,7 @@ from tests.support.pages import CHROMIUM
 from tests.support.runs import SMALL, with_numpy_learner
 from tests.support.slurm_site import ADDRESSES, LOCAL, Site, needs_slurm, wait_for
 from workflow.state.journal import read_journal, run_file
+from workflow.streams.sst.routes import writer_port
 
 ROOT = Path(billow.__file__).parents[1]
 SHIPPED = ROOT / "configs/picongpu-recording.yaml"
@@ -172,6 +173,9 @@ def test_warpx_on_one_node_trains_learners_on_the_other(site):
     options = ["--nodes", 2, "--simulation-nodes", 1, "--simulation", shlex.join(warpx)]
     options += ["source.contact=diags/stream/openpmd.sst", "replay.batches_per_sample=1"]
     folder, _ = submit(site, "mine.yaml", *options)
+    contact = site.cwd / "diags/stream/openpmd.sst"
+    wait_for(contact.exists)
+    assert not contact.stat().st_mode & 0o077
     summary = finish(folder)
     assert (summary["iterations"], summary["frames_seen"], summary["frames_lost"]) == (12, 48, 0)
     assert summary["loss_last"] < summary["loss_first"]
@@ -358,6 +362,16 @@ def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
     print("put 4 10", file=writer.stdin, flush=True)
     third = site.start("login", "python", "-c", READER)
     assert "13\n" in third.stdout
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("interface", "is_reached"), [("lo", False), ("eth0", True)])
+def test_only_a_stream_with_an_interface_answers_another_host(site, interface, is_reached):
+    solver = "import billow; billow.Writer('s.sst')"
+    site.start("n1", f"BILLOW_INTERFACE={interface}", "python", "-c", solver)
+    port = wait_for(lambda: writer_port(site.cwd / "s.sst"))
+    client = f"import socket; socket.create_connection(('n1', {port}), 2)"
+    site.run("n2", "python", "-c", client, code=0 if is_reached else 1)
 
 
 @pytest.mark.skipif(not CHROMIUM, reason="needs Chromium")

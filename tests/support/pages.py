@@ -39,7 +39,7 @@ def browser():
 
 
 @contextmanager
-def page(folder, *, host="127.0.0.1", protected=False, **options):
+def page(folder, *, host="127.0.0.1", protected=True, **options):
     """The address of a server for this folder."""
     listening, token, url = listen(host, protected=protected)
     with PageServer(listening, folder, token=token, **options) as server:

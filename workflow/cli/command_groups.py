@@ -10,6 +10,16 @@ from pathlib import Path
 AddCommand = Callable[[str, Callable[[argparse.Namespace], int], str], argparse.ArgumentParser]
 
 
+def add_trust(command: argparse.ArgumentParser) -> None:
+    """Add `--trust` to the parser of a command that loads a model."""
+    command.add_argument(
+        "--trust",
+        action="append",
+        metavar="PACKAGE",
+        help="a package that an export or another user's run may import",
+    )
+
+
 def add_allow_changed_code(command: argparse.ArgumentParser) -> None:
     """Add the flag of the commands that load a model."""
     command.add_argument(

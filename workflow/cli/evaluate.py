@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from workflow.cli.command_groups import AddCommand, add_allow_changed_code
+from workflow.cli.command_groups import AddCommand, add_allow_changed_code, add_trust
 from workflow.streams.sst.tuning import keep_freed_memory
 
 EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, plain arrays, the folder of
@@ -58,9 +58,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--draws", type=int, default=20, help="draws of a stochastic model per sample (default: 20)"
     )
-    command.add_argument(
-        "--trust", action="append", metavar="PACKAGE", help="a package that an export may import"
-    )
+    add_trust(command)
     add_allow_changed_code(command)
     command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
     command.add_argument("--plain", action="store_true", help="print lines, not live progress")

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from workflow.cli.command_groups import AddCommand, add_allow_changed_code
+from workflow.cli.command_groups import AddCommand, add_allow_changed_code, add_trust
 from workflow.errors import sanitise_text
 from workflow.utils.commands import spelled
 
@@ -61,6 +61,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
         help="steps per module (default: 200; 600 for a tensor train); 0 is plain rounding",
     )
     add("--inline", action="store_true", help="calibrate in this process, without Ray")
+    add_trust(command)
     add_allow_changed_code(command)
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 
-from workflow.cli.command_groups import AddCommand, add_allow_changed_code
+from workflow.cli.command_groups import AddCommand, add_allow_changed_code, add_trust
 from workflow.errors import sanitise_text
 
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
@@ -70,7 +70,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
         help="a parameter of the model, in place of the source's own; may be repeated",
     )
     add("--follow", action="store_true", help="switch to each new checkpoint of the run")
-    add("--trust", action="append", metavar="PACKAGE", help="a package that an export may import")
+    add_trust(command)
     add_allow_changed_code(command)
     add("--lossless", action="store_true", help="make a live source wait; never skip or drop")
     for flag, text in COUNTS.items():

@@ -68,7 +68,7 @@ def find_job(folder: Path, address: str | None = None) -> Job | None:
 def print_tunnel(folder: Path) -> None:
     """Print the command that serves the live page from this host through SSH."""
     port = 20000 + zlib.crc32(bytes(folder)) % 10000  # login nodes have many users
-    watch = ["billow", "watch", str(folder), "--page", "--token", f"--port={port}"]
+    watch = ["billow", "watch", str(folder), "--page", f"--port={port}"]
     try:
         host = f"{getpass.getuser()}@{socket.gethostname()}"
     except (KeyError, OSError):  # a container's user may have no name

@@ -33,6 +33,7 @@ from workflow.protocols import Producer, StreamWriter
 from workflow.streams.generator import build_producer, is_generator
 from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Frame, Hosting
+from workflow.utils.credentials import protect_credentials
 from workflow.utils.csv_cells import escape_cell
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
@@ -139,8 +140,10 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
     )
     where.energies.parent.mkdir(parents=True, exist_ok=True)
     if where.series is None:
-        resolved = dump_config(config)
-        (where.energies.parent / "config.yaml").write_text(resolved, encoding="utf-8")
+        recorded = where.energies.parent / "config.yaml"
+        recorded.touch()
+        protect_credentials(recorded, config.model_dump(mode="json"))
+        recorded.write_text(dump_config(config), encoding="utf-8")
     screen = SimulationDisplay(config.name, getattr(producer, "outputs", None), plain=plain)
     began = time.monotonic()
     try:

@@ -17,7 +17,7 @@ EXAMPLES = """examples:
   billow watch runs/khi-a runs/khi-b --page                  # compare runs: a table and curves
   billow watch runs                                          # print the table of all runs in runs/
   billow watch runs/khi-laptop-20260101-120000 --page --host 0.0.0.0 --port 8800
-                                                             # remote access, with a token
+                                                             # remote access
 """
 
 
@@ -47,10 +47,13 @@ def add_options(command: argparse.ArgumentParser) -> None:
         "--host",
         default="127.0.0.1",
         metavar="ADDRESS",
-        help="address to serve the page on; any other than 127.0.0.1 adds a token to the URL",
+        help="address to serve the page on (default: 127.0.0.1)",
     )
     command.add_argument(
-        "--token", action="store_true", help="add one on 127.0.0.1 too, for a shared machine"
+        "--token",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="require the token in the URL; --no-token opens the page to all users of this machine",
     )
 
 
@@ -82,14 +85,16 @@ def run(options: argparse.Namespace) -> int:
 def _serve(folders: list[Path], options: argparse.Namespace) -> None:
     from workflow.jobs.queue_watch import QueueWatch
     from workflow.page.run_folders import is_run
-    from workflow.page.server import PageServer, listen
+    from workflow.page.server import HERE, PageServer, listen
 
+    if not options.token and options.host != HERE:
+        raise ConfigError(f"--no-token is only for --host {HERE}. Remove one of the two options.")
     listening, token, url = listen(options.host, options.port, protected=options.token)
     sweeps = [path for path in (*options.folders, *options.beside) if not is_run(path)]
     with PageServer(
         listening, folders[0], token=token, others=folders[1:], sweeps=sweeps, with_job=QueueWatch()
     ) as server:
-        print(f"page: {url}  (Ctrl-C to stop)", flush=True)
+        _print_address(f"{url}  (Ctrl-C to stop)")
         try:
             server.serve_forever()
         except KeyboardInterrupt:
@@ -115,4 +120,11 @@ def start_page(folder: Path, options: argparse.Namespace) -> None:
 
         url = start_or_none(folder)
         if url is not None:
-            print(f"page: {url}", flush=True)
+            _print_address(url)
+
+
+def _print_address(text: str) -> None:
+    from workflow.utils.files import STDOUT, make_log_private
+
+    make_log_private(STDOUT)
+    print(f"page: {text}", flush=True)

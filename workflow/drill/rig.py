@@ -23,6 +23,7 @@ from workflow.drill.plan import Fault
 from workflow.drill.record import FOLDER
 from workflow.errors import RunFailed
 from workflow.process.parent_death import PARENT_PID
+from workflow.utils.credentials import protect_credentials
 from workflow.utils.processes import PYTHON, python_environment
 
 POLL_S, MEMORY_S, STOP_S = 0.1, 10.0, 300.0
@@ -53,6 +54,7 @@ class Rig(ExitStack):
         self.network: Network | None = None
         self._earlier = set(psutil.Process().children(recursive=True))
         (folder / FOLDER).mkdir(exist_ok=True)
+        protect_credentials(folder, config.model_dump(mode="json"))
         (folder / "config.yaml").write_text(dump_config(config))
         try:
             self._start(config, hosts, seed)

@@ -36,6 +36,7 @@ from workflow.state.journal import encode
 from workflow.state.plugin_code import copy_code, references
 from workflow.utils import saved_objects
 from workflow.utils.commands import FROM_PYTHON, billow_command
+from workflow.utils.credentials import protect_credentials
 from workflow.utils.files import dated_path, replacing
 
 PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
@@ -79,9 +80,11 @@ def _claim(folder: Path) -> bool:
 
 def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) -> None:
     """Write config.yaml and manifest.json. The manifest lists earlier starts of a resumed run."""
+    values = plan.config.model_dump(mode="json")
+    protect_credentials(folder, [values, command])
     with replacing(folder / "config.yaml") as new:
         new.write_text(dump_config(plan.config))
-    copy_code(plan.config.model_dump(mode="json"), folder)
+    copy_code(values, folder)
     plug_ins = {
         "producer": plan.producer,
         "chain": plan.chain,

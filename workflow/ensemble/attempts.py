@@ -27,6 +27,7 @@ from workflow.errors import BillowError, NodeLost, sanitise_text
 from workflow.runtime.ray_private import fork_server
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
+from workflow.streams.sst.access import permissions
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import Hosting, StreamState
@@ -139,7 +140,8 @@ class ProcessAttempt:
         self._began = time.monotonic()
         self.done = False
         shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
-        self._folder.mkdir(parents=True)
+        is_live = self._output.suffix == ".sst"  # the member may be any ADIOS2 program
+        self._folder.mkdir(permissions(0o777) if is_live else 0o777, parents=True)
         self._log.parent.mkdir(exist_ok=True)
         self._guard = subprocess.Popen(GUARD, stdin=subprocess.PIPE, process_group=0)
         try:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +113,7 @@ def evaluate(
         plot: Also save figures, which requires matplotlib.
         plain: Print progress as plain lines.
         rollout: Steps per rollout of a field surrogate.
-        trust: Packages that an exported file may import.
+        trust: Packages that an exported file or another user's run may import.
         allow_changed_code: Only warn if the model is no longer the trained one.
 
     Raises:
@@ -126,7 +128,11 @@ def evaluate(
     if plot and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
     is_export = source.is_file()
-    trained = load_export(source, trust) if is_export else find_trained_run(source)
+    from learners.inference.trust import guarding_run
+
+    guarded = nullcontext if is_export else partial(guarding_run, source, trust)
+    with guarded():
+        trained = load_export(source, trust) if is_export else find_trained_run(source)
     if is_export and not data:
         raise ConfigError(
             f"{source} is an export, which has no validation set. Pass data with --on."
@@ -134,8 +140,9 @@ def evaluate(
     run = trained.folder
     folder = check_new_path(out or dated_path(run, "evaluation"))
     config, screen = trained.config, Progress(plain=plain)
-    surrogate = trained.surrogate(allow_changed_code=allow_changed_code)
-    model, chain = surrogate.model, trained.chain
+    with guarded():
+        surrogate = trained.surrogate(allow_changed_code=allow_changed_code)
+        model, chain = surrogate.model, trained.chain
     ragged.refuse_collating(model, "billow evaluate")
     fields = predicts_fields(model, chain)
     if fields and trained_on:
@@ -206,7 +213,9 @@ def evaluate(
     evaluation.write(folder)
     if plot:
         first = find_simulations(as_paths(data), chain, config.source.layout)[0] if data else []
-        evaluation.draw(folder, config.name, spectrum_axes(chain, first, run, config))
+        with guarded():  # it asks the run's producer
+            axes = spectrum_axes(chain, first, run, config)
+        evaluation.draw(folder, config.name, axes)
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
     named = evaluation.named(evaluation.rows)  # programs may also use the keys by position
     boxes = [row | own for row, own in zip(evaluation.rows, named, strict=True)]

@@ -48,6 +48,7 @@ class ExportOptions:
     modules: int | None = None
     calibration_steps: int | None = None
     inline: bool = False
+    trust: str | Sequence[str] = ()
     allow_changed_code: bool = False
 
     def __post_init__(self) -> None:
@@ -108,7 +109,7 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     """Export a checkpoint, or the newest valid one of a run folder, to the new file `out`.
 
     Raises:
-        CheckpointError: There is no valid checkpoint.
+        CheckpointError: There is no valid checkpoint, or another user's names untrusted code.
         ConfigError: The model cannot be exported as requested, or `out` cannot be written.
     """
     options = options.for_file(check_new_path(out))
@@ -118,6 +119,13 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
             "torch.jit.load and libtorch read, add %s.",
             *(out, options.format, spelled("--format torchscript")),
         )
+    from learners.inference.trust import guarding_run
+
+    with guarding_run(place, plugins.package_names(options.trust)):
+        return _export(place, out, options)
+
+
+def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     from learners import surrogate
 
     checkpoint, arrays, about = surrogate.contents(place)

@@ -148,7 +148,7 @@ def infer(
     summary = Summary()
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="billow-infer-")))
-        weights = _first_weights(model, scratch, settings.follow, screen)
+        weights = _first_weights(model, scratch, settings, screen)
         arguments: dict[str, Any] = {
             "path": weights.file if weights else model.absolute(),
             "trust": (*settings.trust, *(weights.packages if weights else ())),
@@ -216,16 +216,18 @@ def infer(
     return summary
 
 
-def _first_weights(model: Path, scratch: Path, follow: bool, screen: Progress) -> RunWeights | None:
+def _first_weights(
+    model: Path, scratch: Path, settings: Settings, screen: Progress
+) -> RunWeights | None:
     """Return the weights of a run or checkpoint, or None for an export."""
     if not model.exists():
         raise ConfigError(f"{model}: there is no such run folder or exported model.")
-    if follow and not (model / "config.yaml").is_file():
+    if settings.follow and not (model / "config.yaml").is_file():
         raise ConfigError(f"--follow needs a run folder, and {model} is not one.")
     if not model.is_dir():
         return None
-    weights = RunWeights(model, scratch)
-    if not weights.update() and follow:
+    weights = RunWeights(model, scratch, settings.trust)
+    if not weights.update() and settings.follow:
         screen.print(f"{model}: waiting for the first checkpoint")
         ended = False
         while not weights.update() and not ended:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import logging
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from workflow import plugins
-from workflow.errors import CheckpointError
+from workflow.errors import CheckpointError, UntrustedCode
 from workflow.state.checkpoint import list_checkpoints
 
 log = logging.getLogger(__name__)
@@ -20,10 +21,11 @@ class RunWeights:
     Attributes:
         file: The latest export.
         step: Its training step, or None before the first.
-        packages: Those of its plug-ins. A run is trusted, as in `billow evaluate`.
+        packages: Those of its plug-ins. Another user's run may name only those in `trust`.
     """
 
-    def __init__(self, run: Path, folder: Path) -> None:
+    def __init__(self, run: Path, folder: Path, trust: Sequence[str] = ()) -> None:
+        self._trust = trust
         self._run, self._seen = run, list[Path]()
         self.file = folder / "model.safetensors"
         self.step: int | None = None
@@ -34,12 +36,21 @@ class RunWeights:
         newest = list_checkpoints(self._run)[:1]
         if newest == self._seen:
             return False
-        self._seen, new = newest, self.file.with_stem("new")
+        self._seen = newest
+        from learners.inference.trust import guarding_run
+
+        with guarding_run(self._run, self._trust):
+            return self._export()
+
+    def _export(self) -> bool:
+        new = self.file.with_stem("new")
         try:
             from learners.surrogate import contents, serialise
 
             _, arrays, about = contents(self._run)
             new.write_bytes(serialise(arrays, about))
+        except UntrustedCode:
+            raise
         except (CheckpointError, OSError) as e:
             log.warning("Cannot load the newest weights: %s", e)
             return False

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from workflow.driver.source.job_context import SIMULATION_EXIT_CODE
 from workflow.errors import ConfigError
+from workflow.utils.credentials import protect_credentials
 
 if TYPE_CHECKING:
     from workflow.config.loader import Config
@@ -62,6 +63,7 @@ def write_job(folder: Path, config: Config) -> None:
 
     try:
         (folder / "journal").mkdir(parents=True, exist_ok=True)
+        protect_credentials(folder, config.model_dump(mode="json"))
         (folder / CONFIG).parent.mkdir(exist_ok=True)
         (folder / CONFIG).write_text(dump_given(config))
         for stale in (EXIT_CODE, CANCEL, SIMULATION_EXIT_CODE):

@@ -201,6 +201,7 @@ class Supervisor:
         if self._settings.simulation and (self._simulation is None or self._simulation.poll()):
             why = f"the run in {self._folder} is starting"
             self._live.expect(self._folder, why, is_running=True, alone=True)
+            self._live.reserve_contacts()
             self._simulation = Simulation(allocation, self._folder)
 
     def _simulation_pids(self) -> list[int]:

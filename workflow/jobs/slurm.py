@@ -16,6 +16,7 @@ from workflow.jobs.slurm_commands import command
 from workflow.jobs.slurm_options import merge
 from workflow.process import host
 from workflow.utils import gpus
+from workflow.utils.credentials import protect_credentials
 
 if TYPE_CHECKING:
     from workflow.jobs.settings import SlurmSettings
@@ -139,6 +140,7 @@ def _of_enclosing_job() -> set[str]:
 
 def submit(script: str, folder: Path) -> SlurmJob:
     """Submit a script. Raise ConfigError with Slurm's reason if it is rejected."""
+    protect_credentials(folder, script)  # as in --setup
     (folder / SCRIPT).write_text(script)
     (folder / WITH_HOST).write_text(host.SCRIPT.read_text())
     names = re.findall(r"^#SBATCH --([\w-]+)", script, re.M)

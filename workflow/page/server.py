@@ -9,9 +9,9 @@
 
 With `x=elapsed` or `x=samples`, charts of training steps and their ranges use that axis.
 
-With a token, a route follows it in the path, after any prefix of a proxy. Without one, the server
-is on 127.0.0.1 and accepts only a local Host header, so that other websites cannot read it through
-DNS rebinding.
+A route follows the token in the path, after any prefix of a proxy. A page that is shared without a
+token is on 127.0.0.1 and accepts only a local Host header, so that other websites cannot read it
+through DNS rebinding.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class PageServer(ThreadingHTTPServer):
         listening: socket.socket,
         folder: Path,
         *,
-        token: str = "",
+        token: str,
         others: Sequence[Path] = (),
         keeps_up: bool = False,
         sweeps: Sequence[Path] = (),
@@ -124,9 +124,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             elif parts.path in self.server.files:
                 self._send(*self.server.files[parts.path])
             elif parts.path == "/news":
-                news = self.server.reader.news(query)
-                news["command"] += " --token" * bool(self.server.token)
-                self._send(encode(news), "application/json")
+                self._send(encode(self.server.reader.news(query)), "application/json")
             elif parts.path == "/runs":
                 self._send(encode(self.server.reader.runs(query)), "application/json")
             elif parts.path == "/chart":
@@ -175,11 +173,11 @@ class RequestHandler(BaseHTTPRequestHandler):
 
 
 def listen(
-    host: str = HERE, port: int = 0, *, protected: bool = False
+    host: str = HERE, port: int = 0, *, protected: bool = True
 ) -> tuple[socket.socket, str, str]:
     """Return a listening socket, its access token and the page's URL.
 
-    On 127.0.0.1 the token is "", unless the page is to be `protected` from other users.
+    A page that is not `protected` from other users has the token "", but only on 127.0.0.1.
     """
     try:
         listening = socket.create_server((host, port), backlog=16)

@@ -17,8 +17,9 @@ import time
 from pathlib import Path
 
 from workflow.page.reader import PageReader
-from workflow.page.server import HERE, PageServer, listen, read_assets
+from workflow.page.server import PageServer, listen, read_assets
 from workflow.state.liveness import SUMMARY
+from workflow.utils.files import replacing
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
@@ -28,15 +29,18 @@ LOG = "logs/page.log"
 VIEWER_TIMEOUT_S = 90.0  # background tabs poll once a minute
 AFTER_RUN_S = 600.0  # for which the address works without a viewer
 NO_PAGE = -1  # in place of a socket
+TOKEN = "BILLOW_PAGE_TOKEN"  # environment variable; other users can read a command line
 
 
 def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
     """Start the page server and return its process and URL."""
     read_assets()
-    listening, _, url = listen()
+    listening, token, url = listen()
     with listening:
-        (folder / URL).write_text(url + "\n")
-        return _process(folder, listening.fileno()), url
+        with replacing(folder / URL) as new:
+            new.touch(0o600)
+            new.write_text(url + "\n")
+        return _process(folder, listening.fileno(), token), url
 
 
 def start_or_none(folder: Path) -> str | None:
@@ -72,7 +76,7 @@ def start_cache_updater(folder: Path) -> None:
             log.info("%s: cannot start the cache updater; the page will open slowly: %s", folder, e)
 
 
-def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
+def _process(folder: Path, listening: int, token: str = "") -> subprocess.Popen[bytes]:
     (folder / LOG).parent.mkdir(exist_ok=True)
     with (folder / LOG).open("ab") as errors:
         return subprocess.Popen(
@@ -81,14 +85,14 @@ def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=errors,
-            env={**python_environment(), "OMP_NUM_THREADS": "1"},
+            env={**python_environment(), "OMP_NUM_THREADS": "1", TOKEN: token},
             start_new_session=True,  # Ctrl-C is for the run
         )
 
 
-def serve(listening: socket.socket, folder: Path, run: int) -> None:
+def serve(listening: socket.socket, folder: Path, run: int, token: str) -> None:
     """Serve until the parent process `run` has long exited, and no viewers remain."""
-    with PageServer(listening, folder, keeps_up=True) as server:
+    with PageServer(listening, folder, token=token, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         while os.getppid() == run:
             time.sleep(1.0)
@@ -98,7 +102,7 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
         server.shutdown()
         server.reader.finish()
     url = folder / URL
-    if url.exists() and url.read_text() == f"http://{HERE}:{server.server_address[1]}/\n":
+    if url.exists() and token in url.read_text():
         url.unlink()  # a resumed run may have another page by now
 
 
@@ -122,4 +126,4 @@ if __name__ == "__main__":
     if number == NO_PAGE:
         update_cache(place, parent)
     else:
-        serve(socket.socket(fileno=number), place, parent)
+        serve(socket.socket(fileno=number), place, parent, os.environ[TOKEN])

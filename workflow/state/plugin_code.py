@@ -20,6 +20,7 @@ from workflow.plugins import SHIPPED, with_module_name
 from workflow.state.definitions import definition, imported_names
 from workflow.state.libraries import editable_project, import_root, is_installed
 from workflow.utils import saved_objects
+from workflow.utils.credentials import assigns_credential
 
 log = logging.getLogger(__name__)
 
@@ -140,6 +141,8 @@ def copy_code(specs: Any, run: Path) -> None:
             if copy.exists() and copy.read_bytes() != content:
                 copy = run / FOLDER / _digest(content) / name
             copy.parent.mkdir(parents=True, exist_ok=True)
+            shared = 0 if assigns_credential(content) else file.stat().st_mode & 0o066
+            copy.touch(0o600 | shared)
             copy.write_bytes(content)
 
 

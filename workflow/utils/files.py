@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import itertools
 import os
+import stat
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,9 @@ from numpy.typing import NDArray
 from safetensors.numpy import save_file
 
 from workflow.errors import ConfigError
+
+GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+STDOUT, STDERR = 1, 2
 
 
 def check_new_path(path: Path, option: str = "--out") -> Path:
@@ -47,6 +51,20 @@ def replacing(file: Path) -> Iterator[Path]:
         temporary.replace(file)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def make_private(target: Path | int) -> None:
+    """Leave a file, a folder or the file of a descriptor to its owner alone."""
+    mode = stat.S_IMODE(os.stat(target).st_mode)
+    if mode & GROUP_AND_OTHERS:
+        os.chmod(target, mode & ~GROUP_AND_OTHERS)
+
+
+def make_log_private(descriptor: int) -> None:
+    """Prepare for printing a token: if the output goes to a file, nobody else may read that."""
+    with suppress(OSError):  # it is closed, or another user has chosen it
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            make_private(descriptor)
 
 
 def save_arrays(

@@ -97,11 +97,11 @@ def test_a_sweep_appends_later_runs(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("prefix", ["", "/user/a/proxy/8800"])
-def test_only_the_token_opens_a_protected_page(tmp_path, prefix):
-    with page(write_run(tmp_path, [1.0]), protected=True) as url:
+def test_only_the_token_opens_a_page(tmp_path, prefix):
+    with page(write_run(tmp_path, [1.0])) as url:
         server, token, _ = url.rsplit("/", 2)
         base = server + prefix
-        assert "--token" in get(f"{base}/{token}/news", host="hub.example")[1]
+        assert "billow watch" in get(f"{base}/{token}/news", host="hub.example")[1]
         assert get(f"{base}/{token}") == (302, f"{token}/")
         for path in ("/", "/news", f"/{token[:-1]}/news", f"/x{token}/news", "/metrics"):
             assert get(base + path)[0] == 403

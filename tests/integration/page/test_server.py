@@ -111,7 +111,15 @@ def test_what_is_asked_for_wrongly_is_refused_and_nothing_else_is_served(tmp_pat
         assert get(url, "chart", name="no such")[0] == 404
         for query in ({"width": 0}, {"width": "x"}, {"from": "nan"}, {"mean": 0}, {"width": 10**9}):
             assert get(url, "chart", name="learning/total", **query)[0] == 400, query
+
+
+def test_a_page_that_is_shared_without_a_token_answers_only_this_machine(tmp_path, capsys):
+    with page(tmp_path, protected=False) as url:
+        assert get(f"http://127.0.0.1:{urlsplit(url).port}/", "metrics")[0] == 200
         assert get(url, headers={"Host": "evil.example"})[0] == 403  # a name bound to 127.0.0.1
+    (tmp_path / "journal").mkdir()
+    assert main(["watch", str(tmp_path), "--page", "--no-token", "--host", "0.0.0.0"]) == 2
+    assert "--no-token is only for" in capsys.readouterr().err
 
 
 def test_beyond_this_machine_nothing_is_told_without_the_token(tmp_path):
@@ -255,9 +263,9 @@ def test_the_page_of_a_run_outlasts_it_without_holding_it_up(tmp_path, small_yam
 @pytest.mark.medium
 def test_the_page_of_an_ended_run_closes_after_its_time(tmp_path, monkeypatch):
     monkeypatch.setattr(server_main, "AFTER_RUN_S", 1.0)
-    listening, _, url = listen()
+    listening, token, url = listen()
     (tmp_path / server_main.URL).write_text(url + "\n")
-    server_main.serve(listening, tmp_path, run=-1)
+    server_main.serve(listening, tmp_path, run=-1, token=token)
     assert not (tmp_path / server_main.URL).exists()
     with pytest.raises(ConnectionRefusedError):
         get(url)

@@ -191,8 +191,8 @@ def running(endless, joins):
 def test_the_producer_prints_the_command_that_joins_it(endless, monkeypatch):
     monkeypatch.delenv("BILLOW_TOKEN")
     producer = endless("last_step=20", "join_s=60")
-    command = producer.says(r"billow (join 127\.0\.0\.1:\d+ --token \w+)")[1]
-    joined = Process([*BILLOW, *shlex.split(command)])
+    printed = producer.says(r"BILLOW_TOKEN=(\w+) billow (join 127\.0\.0\.1:\d+)")
+    joined = Process([*BILLOW, *shlex.split(printed[2]), "--token", printed[1]])
     assert joined.code() == 0, joined.said
     assert producer.code() == 0, producer.said
     joined.end()
@@ -209,7 +209,7 @@ def test_when_nobody_joins_the_command_is_in_the_error(port, monkeypatch):
         join_s=0.2,
         listen=f"127.0.0.1:{port}",
     )
-    command = rf"Run `billow join 127\.0\.0\.1:{port} --token \w+`"
+    command = rf"Run `billow join 127\.0\.0\.1:{port}` with the token"
     with pytest.raises(
         StreamTimeout, match=rf"KelvinHelmholtz: timed out .* 1 of 2 hosts.*{command}"
     ):

@@ -70,6 +70,8 @@ def test_a_run_serves_its_page(tmp_path, capsys):
     )
     try:
         port = server.net_connections()[0].laddr.port
-        assert capsys.readouterr().out == f"page: http://127.0.0.1:{port}/\n"
+        url = (tmp_path / "page.url").read_text()
+        assert url.startswith(f"http://127.0.0.1:{port}/")
+        assert capsys.readouterr().out == f"page: {url}"
     finally:
         server.kill()

@@ -17,7 +17,7 @@ The token is never transmitted, but the traffic is not encrypted.
 
 examples:
   billow simulate my.yaml source.producer.hosts=2   # prints the join command, waits
-  billow join 127.0.0.1:40123 --token 5b0c2f...                     # in another terminal
+  BILLOW_TOKEN=5b0c2f... billow join 127.0.0.1:40123   # in another terminal
 on a cluster, with the same BILLOW_TOKEN set on both nodes:
   billow run my.yaml source.producer.hosts=2 source.producer.listen=0.0.0.0:7001
   billow join node1:7001 --wait 300
@@ -44,8 +44,8 @@ def _join(options: argparse.Namespace) -> int:
     token = options.token or os.environ.get("BILLOW_TOKEN", "")
     if not token:
         raise ConfigError(
-            "No token was given. Pass the one the producer printed with --token, or set "
-            "BILLOW_TOKEN."
+            "No token was given. Set BILLOW_TOKEN to the one that the producer printed, or pass "
+            "it with --token."
         )
     from producers.join import join
 

@@ -15,7 +15,8 @@ from workflow.config.source import secondary_engine
 from workflow.errors import BillowError, ConfigError
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.readers.proxy import ProxyReader
-from workflow.streams.sst.contact import Contact, read_contact
+from workflow.streams.sst.access import reserve_contact
+from workflow.streams.sst.contact import Contact, contact_name, read_contact
 from workflow.streams.sst.gate import NO_LOCKS, Gate
 from workflow.streams.sst.run_status import FIRST_RUN, ExpectedRun, RunNotice, RunStatusFile
 from workflow.utils.processes import process_identity
@@ -56,6 +57,13 @@ class LiveStreams:
 
     def __bool__(self) -> bool:
         return bool(self._readers)
+
+    def reserve_contacts(self) -> None:
+        """Make the contacts private that a simulation is about to write, whatever its program."""
+        for path in self._readers:
+            with suppress(OSError):  # the simulation reports it
+                Path(path).parent.mkdir(parents=True, exist_ok=True)
+                reserve_contact(contact_name(path))
 
     def notice(self) -> RunNotice | None:
         """Return what the note beside the main stream says."""

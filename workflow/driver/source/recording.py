@@ -184,14 +184,15 @@ class InlineRecorders:
         assert plan.producer is not None
         self._folder = folder
         self._journal = Journal(journal_path(folder, 1, ""), source="recorder")
-        archive = archive_path(folder, 1, "")
-        self._writer = streams.open_writer("zarr", archive, plan.producer.series())
+        self._producer = plan.producer
         self._reader: Any = None
         self._end = ""
 
     def watch(self, source: Source, contact: Contact | None, *, begun: bool) -> None:
         """Connect to the stream if necessary, then record all available iterations."""
         if self._reader is None and contact is not None:
+            series = self._producer.series()  # a generator has none before its first output
+            self._writer = streams.open_writer("zarr", archive_path(self._folder, 1, ""), series)
             self._reader = source.make_reader()("recorder", contact)
         if self._reader is not None and not self._end:
             self._record_available()

@@ -35,6 +35,7 @@ from workflow.streams.files.bp import (
     remove_profile,
 )
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.contact import (
     GRACE_S,
     Contact,
@@ -135,6 +136,7 @@ def _open_with_unique_id(
     chosen = sst_parameters(parameters, writer=False, interface=interface_towards(contact.text))
     parameters = {**chosen, "OpenTimeoutSecs": "1"}
     number = unique_reader_id(contact_name(path), contact.text, parameters)
+    listeners = NewListeners()
     try:
         with explaining_transport(path):
             opened = _open("SST", file, parameters, writer_note_path(path, contact))
@@ -142,6 +144,8 @@ def _open_with_unique_id(
     except BaseException:
         number.let_go()
         raise
+    finally:
+        listeners.confine(number.address)  # a reader has one more, for its data
 
 
 def open_bp(

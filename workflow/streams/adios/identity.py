@@ -10,6 +10,7 @@ taken, it shuts SST down and retries in the next second. `STREAM.numbers` lists 
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -20,7 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
-from workflow.streams.sst.routes import integer_attributes
+from workflow.streams.sst.access import NewListeners
+from workflow.streams.sst.routes import integer_attributes, writer_address
 from workflow.utils.locks import exclusive
 from workflow.utils.processes import machine_id, start_time
 
@@ -32,7 +34,21 @@ TRIES = 5  # a process that also reads another SST stream cannot change its ID
 
 
 class ReaderId:
-    """This process's SST ID, kept stable by holding a dummy writer open."""
+    """This process's SST ID, kept stable by holding a dummy writer open.
+
+    Later engines share its listening sockets, which are confined if it advertises the loopback. A
+    writer needs that before it opens its stream, as Open blocks the process until a reader comes.
+
+    Args:
+        parameters: The engine parameters of the stream that is about to be opened.
+
+    Attributes:
+        value: The ID.
+        address: The IPv4 address that this process advertises, if it is not a host name.
+
+    Raises:
+        OSError: A temporary file cannot be written.
+    """
 
     def __init__(self, parameters: Mapping[str, str] | None = None) -> None:
         # The first engine of a process decides which address the later ones advertise.
@@ -41,10 +57,15 @@ class ReaderId:
         self._io = self._adios.DeclareIO("number")
         self._io.SetEngine("SST")
         self._io.SetParameters(sst_parameters({**route, "RendezvousReaderCount": "0"}, writer=True))
+        listeners = NewListeners()
         with tempfile.TemporaryDirectory(prefix="billow-number-") as folder:
             self._engine = self._io.Open(f"{folder}/number", bindings.Mode.Write)
-            value = id_in_contact(Path(folder, "number.sst").read_text())
-        assert value is not None, "an SST contact always contains an ID"
+            contact = Path(folder, "number.sst").read_text()
+            self.address = writer_address(contact)
+            listeners.confine(self.address)
+        value = id_in_contact(contact)
+        if value is None:  # ADIOS2 ignores a failed write
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder)
         self.value = value
 
     def let_go(self) -> None:

@@ -31,6 +31,8 @@ def claim_stream(path: Path) -> None:
             life = status.life()
             if life in (WriterState.ALIVE, WriterState.STOPPED):
                 owner = f"its process ID is in {status.file.name}"
+            elif contact.exists() and not os.access(contact, os.R_OK):
+                owner = f"{contact.name} belongs to another user"
             elif life is not WriterState.LOST and (port := _listening_port(contact)):
                 owner = f"{contact.name} names port {port}, which is in use"
             else:

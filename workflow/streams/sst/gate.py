@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from workflow.streams.sst.access import permissions
 from workflow.streams.sst.contact import Contact, contact_name
 from workflow.utils.processes import is_alive, machine_id, start_time
 
@@ -46,7 +47,7 @@ class Gate:
         self._file: int | None = None
         self.problem = ""
         try:
-            self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o666)
+            self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, permissions())
             weakref.finalize(self, os.close, self._file)
         except OSError as e:
             self.problem = f"{path} cannot be opened ({e.strerror})"

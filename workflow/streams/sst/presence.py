@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from workflow.state.file_times import ChangeWatch, written_by_s
+from workflow.streams.sst.access import permissions
 from workflow.streams.sst.routes import connections_to, writer_port
 from workflow.utils.backoff import Backoff
 from workflow.utils.files import replacing
@@ -95,6 +96,7 @@ class WriterStatusFile:
             facts["contact"] = contact
         with contextlib.suppress(OSError):
             with replacing(self.file) as new:
+                new.touch(permissions() if contact else 0o666)
                 new.write_text(json.dumps(facts))
             return True
         if state != "abandoned":

@@ -84,7 +84,7 @@ class NoDelaySockets:
     """
 
     def __init__(self) -> None:
-        self._known = self._earlier = _sockets()
+        self._known = self._earlier = open_sockets()
         self._open, self._turns = 0, 0
 
     def turn(self) -> None:
@@ -95,15 +95,21 @@ class NoDelaySockets:
         same = count and count == self._open and all(map(_is_open, self._known - self._earlier))
         if same and self._turns % EVERY:
             return
-        self._open, now = count, _sockets()
+        self._open, now = count, open_sockets()
         for descriptor, _ in now - self._known:
             try:
-                with socket.socket(fileno=os.dup(descriptor)) as copy:
+                with duplicate_socket(descriptor) as copy:
                     copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     _detect_lost_host(copy)
             except OSError:
                 continue  # already closed, or not TCP
         self._known = now
+
+
+def duplicate_socket(descriptor: int) -> socket.socket:
+    """Return an object with which to set the options of a socket that others use."""
+    # The flag only keeps Python from applying its default timeout to the shared socket.
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor))
 
 
 def _detect_lost_host(connection: socket.socket) -> None:
@@ -131,7 +137,7 @@ def _open_files() -> int:
         return 0
 
 
-def _sockets() -> set[tuple[int, int]]:
+def open_sockets() -> set[tuple[int, int]]:
     """Return (descriptor, inode) of every socket, or an empty set without /dev/fd."""
     found = set()
     with contextlib.suppress(OSError):

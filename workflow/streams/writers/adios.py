@@ -10,7 +10,7 @@ import logging
 import socket
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ import numpy as np
 
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
+from workflow.streams.adios.identity import ReaderId
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
 from workflow.streams.adios.ownership import FolderClaim, claim_stream
 from workflow.streams.backpressure import NOBODY
@@ -37,6 +38,7 @@ from workflow.streams.openpmd.schema import (
     stored_type,
 )
 from workflow.streams.openpmd.step import DOOR
+from workflow.streams.sst.access import reserve_contact
 from workflow.streams.sst.contact import contact_name, writer_note_path
 from workflow.streams.sst.presence import ReaderRegistry, WriterStatusFile
 from workflow.streams.sst.tuning import NoDelaySockets, keep_freed_memory
@@ -123,17 +125,23 @@ class AdiosWriter(WriterContext):
 
     def _open_engine(self, path: Path | str, name: str) -> None:
         """Open the file, or open the stream and wait for its initial readers."""
-        try:
-            self._engine: Any = self._io.Open(name, bindings.Mode.Write)
-        except Exception as e:
+        with ExitStack() as opening:
+            try:
+                if not self._is_file:
+                    dummy = ReaderId(self._io.Parameters())  # confines the ports
+                    opening.callback(dummy.let_go)
+                    opening.callback(reserve_contact(name).unlink, missing_ok=True)
+                self._engine: Any = self._io.Open(name, bindings.Mode.Write)
+            except Exception as e:
+                if not self._is_file:
+                    self._status_file.write("abandoned")  # frees the name
+                self._forget()
+                why = error_message(e)
+                raise StreamError(f"{path}: cannot be opened for writing: {why}") from e
+            # Only now does a file's folder exist, or the contact that a stream's status names.
+            self._status_file.write("open")
             if not self._is_file:
-                self._status_file.write("abandoned")  # frees the name
-            self._forget()
-            raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
-        # Only now does a file's folder exist, or the contact that a stream's status names.
-        self._status_file.write("open")
-        if not self._is_file:
-            self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
+                self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
 
     def put(self, frames: Sequence[Frame]) -> None:
         """Publish one iteration with one block per box, including boxes without particles.
