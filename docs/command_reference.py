@@ -18,8 +18,9 @@ This page lists the flags of every command, and `billow COMMAND --help` adds exa
 their [exit codes and output](cli.md). A command that takes a config also takes `key=value`
 [overrides](config.md#overrides). `--plain` prints lines in place of a live view.
 
-`run --resume` and {} run all the code that a run folder names, so use only folders that
-you trust. The other commands [ask for `--trust`](cluster.md#another-users-run).
+These commands import and run the code that a run folder or checkpoint names, so use only those that
+you trust: {}.
+For [another user's run](sharing.md#another-users-run), all but the last need `--trust`.
 """
 EXPLAINED_ABOVE = ("key=value", "--plain")
 LONG_LIST = re.compile(r"^one of (\S+, ){10,}\S+$")

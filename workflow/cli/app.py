@@ -93,7 +93,7 @@ def _parser(chosen: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
     def add(
         name: str, function: Callable[[argparse.Namespace], int], examples: str
     ) -> argparse.ArgumentParser:
-        runs_code = name == "replay-step"
+        runs_code = name in ("evaluate", "export", "infer", "replay-step")
         command = commands.add_parser(
             name,
             description=COMMANDS[name] + (RUNS_CODE if runs_code else ""),

@@ -5,6 +5,9 @@
 are read-only views of the sender's memory. When they are no longer referenced, the next message
 back releases the buffer for reuse. Arrays from `empty` are made in the buffer, and need no copy.
 
+`ulimit -f` also limits a file in memory. A larger buffer is private, and its content follows its
+message through the socket.
+
 Objects are pickled, so use this only between a process and a helper that it started.
 """
 
@@ -16,6 +19,7 @@ import math
 import mmap
 import os
 import pickle
+import resource
 import socket
 import struct
 import weakref
@@ -37,6 +41,7 @@ ALIGN = 64  # array alignment in bytes
 HEADER = struct.Struct("<QQ")  # offset and length of the buffer's table of contents
 MAX_RELEASED = 256  # per message; the next one takes the rest
 MESSAGE_BYTES = HEADER.size + 8 * MAX_RELEASED
+PIECE_BYTES = 2**16  # of a private buffer's content; a message must fit the socket's buffer
 
 
 class _Pickler(pickle.Pickler):
@@ -95,6 +100,8 @@ class SharedMemoryBuffer:
         except OSError as e:
             raise StreamError(f"Cannot allocate shared memory for the stream: {e}.") from e
         self._close = weakref.finalize(self, os.close, self._file)  # also runs if never closed
+        self._close.atexit = False  # an exit handler may still want to close a stream
+        self._is_private = False
         self.number = os.fstat(self._file).st_ino  # identical in every process
         self._map: mmap.mmap | None = None
         self._table = (0, 0)
@@ -150,6 +157,11 @@ class SharedMemoryBuffer:
         """
         message = HEADER.pack(*self._table) + array("Q", released).tobytes()
         socket.send_fds(line, [message], [self._file])
+        if self._is_private:
+            assert self._map is not None
+            size = sum(self._table)
+            for start in range(0, size, PIECE_BYTES):
+                line.send(self._map[start : min(start + PIECE_BYTES, size)])
 
     def close(self) -> None:
         """Free the memory."""
@@ -160,8 +172,10 @@ class SharedMemoryBuffer:
     def _reserve(self, size: int) -> mmap.mmap:
         if self._map is None or len(self._map) < size:
             self._map = None
-            os.ftruncate(self._file, size)
-            self._map = mmap.mmap(self._file, size)
+            limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+            self._is_private = limit != resource.RLIM_INFINITY and size > limit
+            os.ftruncate(self._file, 0 if self._is_private else size)
+            self._map = mmap.mmap(-1 if self._is_private else self._file, size)
         return self._map
 
 
@@ -177,6 +191,7 @@ class SharedMemoryChannel:
     """
 
     def __init__(self, line: socket.socket, *, copy_below_bytes: int = 0) -> None:
+        line.setblocking(True)  # whatever `socket.setdefaulttimeout` has set
         self._line = line
         self._copy_below_bytes = copy_below_bytes
         self._buffers: dict[int, SharedMemoryBuffer] = {}  # by number
@@ -257,10 +272,12 @@ class SharedMemoryChannel:
             return pickle.loads(pickled, buffers=map(_read_only_copy, arrays))
         return pickle.loads(pickled, buffers=arrays)
 
-    def _map(self, file: int, size: int) -> tuple[int, mmap.mmap]:
+    def _map(self, file: int, size: int) -> tuple[int, mmap.mmap | memoryview]:
         """Map a buffer, close its descriptor, and return its number and mapping."""
         try:
             status = os.fstat(file)
+            if not status.st_size:
+                return status.st_ino, self._receive_private(size)
             mapping = self._maps.get(status.st_ino)
             if mapping is None or len(mapping) < size:
                 mapping = mmap.mmap(file, status.st_size, prot=mmap.PROT_READ)
@@ -268,6 +285,16 @@ class SharedMemoryChannel:
         finally:
             os.close(file)
         return status.st_ino, mapping
+
+    def _receive_private(self, size: int) -> memoryview:
+        content = memoryview(mmap.mmap(-1, size))
+        for start in range(0, size, PIECE_BYTES):
+            try:
+                if not self._line.recv_into(content[start : start + PIECE_BYTES]):
+                    raise EOFError
+            except ConnectionError as e:
+                raise EOFError from e
+        return content.toreadonly()
 
     def fileno(self) -> int:
         return self._line.fileno()

@@ -15,22 +15,31 @@ import select
 import signal
 import socket
 import subprocess
+import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
+import psutil
+
 from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
 from workflow.process.service import Call, Reply, Service
 from workflow.process.signals import STOPS
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import (
+    PYTHON,
+    is_alive,
+    python_environment,
+    reserve_standard_descriptors,
+)
 
 S = TypeVar("S", bound=Service)
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
 EXIT_S = 5.0  # time for a process to end once its channel has closed
+JOB_CONTROL = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 
 
 class HelperLost(BillowError):
@@ -49,11 +58,14 @@ class HelperProcess(Generic[S]):
         service: The class to serve.
         detached: Let the process outlive its owner until its first call has returned. It is then
             no child of the owner, so `kill` and the exit status are not available.
+        hidden: Keep the process apart from a user's program. It is no child of the owner, which may
+            wait for all its children, so its exit status is not available. It also ignores the
+            other signals that the owner may handle.
         quiet: Discard its standard output and error.
         environment: Its environment variables; by default `python_environment()`.
         copy_below_bytes: See `SharedMemoryChannel`.
         wait: Wait until the process has started. Otherwise its first `result`, before that of any
-            call, is its id. A detached process is always waited for.
+            call, is its id. A detached or hidden process is always waited for.
 
     Attributes:
         pid: The process id.
@@ -68,12 +80,15 @@ class HelperProcess(Generic[S]):
         service: type[S],
         *,
         detached: bool = False,
+        hidden: bool = False,
         quiet: bool = False,
         environment: Mapping[str, str] | None = None,
         copy_below_bytes: int = 0,
         wait: bool = True,
     ) -> None:
-        self._detached = detached
+        self._mode = "detached" if detached else "hidden" if hidden else "attached"
+        self._orphan: psutil.Process | None = None  # a hidden process
+        reserve_standard_descriptors()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel = SharedMemoryChannel(ours, copy_below_bytes=copy_below_bytes)
         self._poller = select.poll()
@@ -85,15 +100,18 @@ class HelperProcess(Generic[S]):
                 self._channel.close()
                 raise
         self.pid = self._process.pid
-        if not (wait or detached):
+        if not (wait or detached or hidden):
             return
         try:
             self.pid = self.result()
         except BaseException:
             self.close()
             raise
-        if detached:
+        if detached or hidden:
             self._process.wait()  # it has forked the helper and exited
+        if hidden:
+            with suppress(psutil.NoSuchProcess):
+                self._orphan = psutil.Process(self.pid)
 
     def _start(
         self, service: type[S], channel_fd: int, quiet: bool, environment: Mapping[str, str] | None
@@ -110,12 +128,13 @@ class HelperProcess(Generic[S]):
             f"{service.__module__}:{service.__qualname__}",
             str(channel_fd),
             str(their_end),
-            "detached" if self._detached else "attached",
+            self._mode,
         ]
         output = subprocess.DEVNULL if quiet else None
         # The helper inherits this mask and keeps it. SIG_IGN would not do: it comes too late for a
         # process that is starting, and SST replaces it with a SIGINT handler that exits.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
+        blocked = signal.valid_signals() - JOB_CONTROL if self._mode == "hidden" else STOPS
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
         try:
             return subprocess.Popen(
                 command,
@@ -123,7 +142,7 @@ class HelperProcess(Generic[S]):
                 stdout=output,
                 stderr=output,
                 pass_fds=[channel_fd, their_end],
-                start_new_session=self._detached,
+                start_new_session=self._mode == "detached",
                 env=environment or python_environment(),
             )
         finally:
@@ -189,11 +208,13 @@ class HelperProcess(Generic[S]):
 
     def has_exited(self) -> bool:
         """Return whether the process has ended. It must not be detached."""
+        if self._orphan is not None:
+            return not (self._orphan.is_running() and is_alive(self.pid))
         return self._process.poll() is not None
 
     def exit_reason(self) -> str:
         """Wait briefly for the process to end, and say how it did."""
-        if self._detached:
+        if self._mode != "attached":
             return "unknown exit status"
         try:
             code = self._process.wait(EXIT_S)
@@ -205,6 +226,11 @@ class HelperProcess(Generic[S]):
         """End the process, and with it any call that waits for it. It must not be detached."""
         self._process.kill()
         self._process.wait()
+        if self._orphan is not None:
+            with suppress(psutil.NoSuchProcess):
+                self._orphan.kill()
+            while not self.has_exited():
+                time.sleep(0.001)
 
     def close(self) -> None:
         """End the process and free the shared memory. Received arrays remain valid. Idempotent."""

@@ -1,6 +1,6 @@
 """Entry point of a `HelperProcess`.
 
-python -m workflow.process.helper_main SERVICE CHANNEL_FD OWNER_PIPE_FD attached|detached
+python -m workflow.process.helper_main SERVICE CHANNEL_FD OWNER_PIPE_FD attached|detached|hidden
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import sys
 import traceback
 
 from workflow.process.parent_death import exit_with_pipe
+from workflow.utils.processes import reserve_standard_descriptors
 
 # Destructors could end a stream as if it were complete, or crash after a damaged file. So the
 # service stays referenced, and the process ends with `os._exit`.
@@ -22,8 +23,9 @@ def main() -> None:
     """Serve calls until the owner leaves; never returns."""
     service_path, channel_fd, owner_pipe, mode = sys.argv[1:]
     detached = mode == "detached"
-    if detached and os.fork():  # an orphan survives when its owner's children are killed
+    if mode != "attached" and os.fork():  # an orphan is not among its owner's children
         os._exit(0)
+    reserve_standard_descriptors()
     code = 0
     try:
         _serve(service_path, int(channel_fd), int(owner_pipe), detached=detached)

@@ -16,7 +16,16 @@ from typing import Any
 
 import psutil
 
-PYTHON = (sys.executable, "-P")  # -P keeps the working directory off sys.path
+
+def _interpreter() -> str:
+    """Return this Python's program. In a solver that embeds it, `sys.executable` is the solver."""
+    installed = Path(sys.exec_prefix, "bin", f"python{sysconfig.get_python_version()}")
+    is_python = Path(sys.executable or "").name.startswith("python")
+    return sys.executable if is_python or not installed.exists() else str(installed)
+
+
+PYTHON = (_interpreter(), "-P")  # -P keeps the working directory off sys.path
+STDERR = 2
 EXITING = 0x4  # flag of a process that is about to end (PF_EXITING)
 LETTERS: dict[str, str] = {
     psutil.STATUS_RUNNING: "R",
@@ -32,15 +41,31 @@ GONE = (psutil.Error, ValueError, TypeError)  # the last two: a damaged file gav
 
 def search_path_variables() -> dict[str, str]:
     """Return the variables that give a child process this process's module search path."""
+    folders = [folder for folder in sys.path if isinstance(folder, str)]  # imports skip the rest
+    try:
+        working_folder = os.getcwd()
+        folders = [folder or working_folder for folder in folders]
+    except FileNotFoundError:  # the working folder was deleted
+        folders = [folder for folder in folders if os.path.isabs(folder)]
     return {
-        "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path),
+        "PYTHONPATH": os.pathsep.join(folders),
         USER_PYTHONPATH: os.environ.get(USER_PYTHONPATH, os.environ.get("PYTHONPATH", "")),
     }
 
 
 def python_environment() -> dict[str, str]:
     """Return the environment for a child process that runs this interpreter."""
-    return os.environ | search_path_variables()
+    environment = dict(os.environ)
+    if sys.flags.ignore_environment:  # the flags -E and -I
+        environment = {k: v for k, v in environment.items() if not k.startswith("PYTHON")}
+    return environment | search_path_variables()
+
+
+def reserve_standard_descriptors() -> None:
+    """Open /dev/null for each closed standard stream, so that no file or socket gets its number."""
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
+        os.set_inheritable(descriptor, True)
+    os.close(descriptor)
 
 
 def user_environment() -> dict[str, str]:

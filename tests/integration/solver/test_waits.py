@@ -120,6 +120,7 @@ def test_an_old_note_applies_only_to_the_same_simulation(ending, step, wait, exp
     steps = StepRange("state.sst")
     steps.begin(0)
     steps.extend(100)
+    steps.save()
     run = departure()
     run.announce_end(ending, signal=ending * (ending == "SIGTERM"), writer_has_left=False)
     time.sleep(0.02)

@@ -23,6 +23,7 @@ from workflow.state.journal_reader import events_reversed
 from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
 from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER
 from workflow.training.protocols import Progress
 from workflow.types import StreamState
@@ -69,6 +70,7 @@ class SourceSupervisor:
         self._timeout_s = config.source.stream.open_timeout_s  # for connecting
         self._extra_steps = 0  # from replay, while the producer was lost
         self._logged_generation = 0  # the last whose loss was logged
+        self._counted: Contact | None = None  # the last stream whose unsent outputs were counted
         self._warned_of_stalls: set[str] = set()  # by the missing secondary streams
 
         # Values of time.monotonic:
@@ -105,6 +107,7 @@ class SourceSupervisor:
         self._check_handshake()
         self._watch_producer()
         self._watch_stall()
+        self._count_unsent_outputs()
         broken = ingest.over() and ingest.status.state is StreamState.PRODUCER_LOST
         if broken and not self._reconnect_error:
             external_file = self._config.source.contact is not None and not self.source.live
@@ -373,6 +376,16 @@ class SourceSupervisor:
         elif not ingest.iterations and time.monotonic() - self._lost_at > EXIT_S:
             ingest.give_up()
             raise StreamBroken(f"the producer ended before its first output: {why}")
+
+    def _count_unsent_outputs(self) -> None:
+        """Once the stream of a `Writer` is over, ask it how many outputs there should have been."""
+        path, contact = self._config.source.contact, self._ingest.contact
+        if path is None or not self.source.live or contact == self._counted:
+            return
+        if contact is not None and self._ingest.over():
+            self._counted = contact
+            outputs = StepRange(contact.path).outputs_given(contact.text)
+            self._ingest.in_flight.order.ended_after(outputs)
 
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""

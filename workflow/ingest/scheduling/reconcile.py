@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 
 REPEATED = "the iteration number was repeated; only its first occurrence is used"
 UNREADABLE = "the iteration could not be read"
+UNSENT = "the stream ended before its writer had sent it"
 
 
 def stream_generation(stream: str) -> int:
@@ -48,6 +49,7 @@ class ArrivalOrder:
         self._first_step = self._last_step = 0
         self._leading = 0  # unreadable steps before the first readable one
         self._boxes = 0  # of the largest iteration
+        self._given = 0  # outputs that the writer had been given when the stream ended, if known
         self.unreadable_count = 0
 
     def report(self, info: IterationInfo) -> int:
@@ -98,15 +100,26 @@ class ArrivalOrder:
         self.unreadable_count = max(self.unreadable_count, total)
         self._count_missed()
 
+    def ended_after(self, outputs: int) -> None:
+        """Note that the stream is over, and how many outputs its writer had been given."""
+        self._given = outputs
+        self._count_missed()
+
     def _count_missed(self) -> None:
         if not self._foreign:
             return
         gaps = self._last_step - self._first_step + 1 - len(self._steps) if self._steps else 0
         before = max(0, self._first_step - self._leading)
+        if self._steps:
+            unsent = max(0, self._given - 1 - self._last_step)
+        else:
+            unsent = self._given * self.counts_before_join
+        unreadable = self.unreadable_count - self._leading  # they lie in the gaps, or after them
         missed = {
             (BoxOutcome.BEFORE_JOIN, ""): before * self.counts_before_join,
-            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - (self.unreadable_count - self._leading)),
+            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - unreadable),
+            (BoxOutcome.LOST, UNSENT): max(0, unsent - max(0, unreadable - gaps)),
             (BoxOutcome.LOST, UNREADABLE): self.unreadable_count,
         }
         for (outcome, why), iterations in missed.items():
-            self._ledger.unnumbered[self._stream, outcome, why] = iterations * self._boxes
+            self._ledger.unnumbered[self._stream, outcome, why] = iterations * max(1, self._boxes)

@@ -84,6 +84,7 @@ def _import_without_torch() -> tuple[Any, Any]:
 
 
 adios2, bindings = _import_without_torch()
+os.environ.setdefault("HOME", os.path.expanduser("~"))  # ADIOS2 crashes without it
 
 
 def loopback() -> str:

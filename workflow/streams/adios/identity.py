@@ -22,14 +22,13 @@ from typing import Any
 
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
 from workflow.streams.sst.access import NewListeners
-from workflow.streams.sst.routes import integer_attributes, writer_address
+from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
 from workflow.utils.locks import exclusive
 from workflow.utils.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
 
 NUMBERS = ".numbers"  # suffix of the stream name
-NUMBER = 0xC490E7DE  # the engine's attribute CM_CMANAGER_ID
 TRIES = 5  # a process that also reads another SST stream cannot change its ID
 
 

@@ -31,15 +31,14 @@ def permissions(mode: int = 0o666) -> int:
     return mode if os.environ.get(SHARE) == "1" else mode & 0o700
 
 
-def reserve_contact(name: str) -> Path:
+def reserve_contact(name: str) -> None:
     """Decide who may read the contact of the stream that any ADIOS2 opens next under a base name.
 
-    ADIOS2 writes the contact into the returned file, and then renames that.
+    ADIOS2 writes the contact into `NAME.tmp`, whose mode it keeps, and then renames that.
     """
     draft = Path(name + ".tmp")
     draft.unlink(missing_ok=True)
     draft.touch(permissions(), exist_ok=False)
-    return draft
 
 
 class NewListeners:

@@ -1,23 +1,28 @@
-"""The steps that a simulation has written, by which its restart is told from a new simulation."""
+"""What a `Writer` has been given, which it keeps in `NAME.steps` beside its stream.
+
+The range of steps tells a restart of the simulation from a new one. The numbers of outputs tell a
+run how many it has not received, also if they died with the simulation or its helper process.
+"""
 
 from __future__ import annotations
 
 import json
-import math
-import time
+import os
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from workflow.streams.sst.contact import contact_name
-from workflow.utils.files import replacing
+from workflow.streams.sst.routes import NUMBER, PORT, integer_attributes
 
 SUFFIX = ".steps"
-VERSION = 1
-SAVE_S = 10.0  # between updates of the file
+VERSION = 2  # the first had no "outputs"
+OPENINGS = 16  # of the stream, whose outputs the file lists
 
 
 class StepRange:
-    """The first and last step of a stream's simulation, across its jobs, in `NAME.steps`.
+    """The first and last step of a stream's simulation across its jobs, and this job's outputs.
 
     No error of the file system is raised.
     """
@@ -25,7 +30,10 @@ class StepRange:
     def __init__(self, stream: Path | str) -> None:
         self.file = Path(contact_name(stream) + SUFFIX)
         self._first = self._last = 0
-        self._saved_at = -math.inf
+        self._outputs: dict[str, int] = {}  # by `_opening`
+        self._descriptor: int | None = None
+        self._size = 0
+        self._close: Callable[[], object] = lambda: None
 
     def begin(self, step: int) -> bool:
         """Note the first step of this job, and return whether it continues the last simulation.
@@ -43,11 +51,40 @@ class StepRange:
 
     def extend(self, step: int) -> None:
         self._last = step
-        if time.monotonic() > self._saved_at + SAVE_S:
-            self.save()
+
+    def count(self, contact: str, outputs: int) -> None:
+        """Note how many outputs the stream of a contact has been given so far."""
+        self._outputs[_opening(contact)] = outputs
+        if len(self._outputs) > OPENINGS:
+            del self._outputs[next(iter(self._outputs))]
 
     def save(self) -> None:
-        self._saved_at = time.monotonic()
-        facts = {"version": VERSION, "first": self._first, "last": self._last}
-        with suppress(OSError), replacing(self.file) as new:
-            new.write_text(json.dumps(facts) + "\n")
+        """Overwrite the open file, which costs a metadata server nothing."""
+        steps = {"first": self._first, "last": self._last}
+        text = json.dumps({"version": VERSION, **steps, "outputs": self._outputs})
+        with suppress(OSError):
+            if self._descriptor is None:
+                self._descriptor = os.open(self.file, os.O_WRONLY | os.O_CREAT, 0o666)
+                self._close = finalizer = weakref.finalize(self, os.close, self._descriptor)
+                finalizer.atexit = False  # an exit handler may still write
+                self._size = os.fstat(self._descriptor).st_size
+            self._size = max(self._size, len(text))
+            os.pwrite(self._descriptor, text.ljust(self._size).encode(), 0)
+
+    def close(self) -> None:
+        """Close the file until the next `save`, so that other hosts see its content."""
+        self._descriptor = None
+        with suppress(OSError):
+            self._close()
+
+    def outputs_given(self, contact: str) -> int:
+        """Read how many outputs the stream of a contact has been given; 0 if that is unknown."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            return int(json.loads(self.file.read_bytes())["outputs"][_opening(contact)])
+        return 0
+
+
+def _opening(contact: str) -> str:
+    """Name a contact by its port and ID, which give no access to the stream."""
+    attributes = integer_attributes(contact)
+    return f"{attributes.get(PORT)}-{attributes.get(NUMBER)}"

@@ -10,7 +10,7 @@ import logging
 import socket
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,7 @@ class AdiosWriter(WriterContext):
             self._io.SetParameters(sst_parameters(parameters, writer=True))
             self._status_file = writer_note_path(path)
         self._claim: FolderClaim | None = None
+        self._dummy: ReaderId | None = None  # kept to the end, because closing it takes 0.1 s
         self._claim_path(path, name)
         if not self._is_file:
             keep_freed_memory()
@@ -125,23 +126,20 @@ class AdiosWriter(WriterContext):
 
     def _open_engine(self, path: Path | str, name: str) -> None:
         """Open the file, or open the stream and wait for its initial readers."""
-        with ExitStack() as opening:
-            try:
-                if not self._is_file:
-                    dummy = ReaderId(self._io.Parameters())  # confines the ports
-                    opening.callback(dummy.let_go)
-                    opening.callback(reserve_contact(name).unlink, missing_ok=True)
-                self._engine: Any = self._io.Open(name, bindings.Mode.Write)
-            except Exception as e:
-                if not self._is_file:
-                    self._status_file.write("abandoned")  # frees the name
-                self._forget()
-                why = error_message(e)
-                raise StreamError(f"{path}: cannot be opened for writing: {why}") from e
-            # Only now does a file's folder exist, or the contact that a stream's status names.
-            self._status_file.write("open")
+        try:
             if not self._is_file:
-                self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
+                self._dummy = ReaderId(self._io.Parameters())  # it confines the ports
+                reserve_contact(name)
+            self._engine: Any = self._io.Open(name, bindings.Mode.Write)
+        except Exception as e:
+            if not self._is_file:
+                self._status_file.write("abandoned")  # frees the name
+            self._forget()
+            raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
+        # Only now does a file's folder exist, or the contact that a stream's status names.
+        self._status_file.write("open")
+        if not self._is_file:
+            self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
 
     def put(self, frames: Sequence[Frame]) -> None:
         """Publish one iteration with one block per box, including boxes without particles.
@@ -325,6 +323,9 @@ class AdiosWriter(WriterContext):
 
     def _forget(self) -> None:
         self._engine = self._io = self._adios = None
+        dummy, self._dummy = self._dummy, None
+        if dummy is not None:
+            dummy.let_go()
         if self._claim is not None:
             self._claim.release()
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
+import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +21,7 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.streams.writers.proxy import WriterSetup
 from workflow.streams.writers.simulation import SimulationWriter
 from workflow.types import Unit
+from workflow.utils.processes import reserve_standard_descriptors
 
 if TYPE_CHECKING:
     from workflow.streams.writers.adios import AdiosWriter
@@ -30,6 +33,17 @@ PARAMETERS = "BILLOW_PARAMETERS"
 ENGINE_PARAMETERS = "BILLOW_ENGINE_PARAMETERS"
 
 ENGINES = {".sst": "SST", ".bp5": "BP5", ".bp": "BP5"}
+
+_file_writers: weakref.WeakSet[AdiosWriter] = weakref.WeakSet()
+
+
+def _leave_files_to_parent() -> None:
+    """Keep a forked child from destroying its copy of an engine, which would close the file."""
+    for writer in _file_writers:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(writer))
+
+
+os.register_at_fork(after_in_child=_leave_files_to_parent)
 
 
 class Writer:
@@ -43,6 +57,8 @@ class Writer:
     discarded and the simulation goes on. If the block raises an exception, the run receives the
     earlier steps and then reports a lost simulation. A helper process sends the stream, and only
     the calling thread is blocked, so the run can be in another thread of the same process.
+
+    A writer belongs to the process that made it. In a forked child, closing it does nothing.
 
     Args:
         path: A live stream (.sst) or a file (.bp5), which is replaced if it exists. A member of an
@@ -89,13 +105,16 @@ class Writer:
         self._live = place.suffix == ".sst"
         self._last: Layout | None = None
         self._closed = False
+        self._owner = os.getpid()
         self._writer: AdiosWriter | SimulationWriter
         chosen = dict(engine_parameters or {})
         if self._live:
             chosen = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) | chosen
             self._writer = SimulationWriter(place, parameters=chosen, awaits_resume=wait)
         else:
+            reserve_standard_descriptors()
             self._writer = WriterSetup(engine="BP5", path=place, parameters=chosen).open()
+            _file_writers.add(self._writer)
 
     def write(
         self,
@@ -121,8 +140,13 @@ class Writer:
 
         Raises:
             DataError: The arguments are invalid. Nothing was written, and writing can continue.
-            StreamError: The writer is closed, or its file cannot be written.
+            StreamError: The writer is closed or of another process, or its file cannot be written.
         """
+        if os.getpid() != self._owner:
+            raise StreamError(
+                f"The writer belongs to process {self._owner}, and this is a fork of that. Send "
+                "the arrays to that process, or make the Writer after the fork."
+            )
         if self._closed:
             raise StreamError("The writer is closed. Call write() inside the 'with' block.")
         numbers = {n: v for n, v in self.parameters.items() if not isinstance(v, str)}
@@ -140,6 +164,8 @@ class Writer:
 
     def close(self) -> None:
         """Mark the simulation as complete, once the run has received all steps."""
+        if os.getpid() != self._owner:
+            return
         self._closed = True
         self._writer.close()
 
@@ -154,7 +180,7 @@ class Writer:
     ) -> None:
         if error is None or (isinstance(error, SystemExit) and not error.code):
             self.close()
-        elif not self._closed:
+        elif not self._closed and os.getpid() == self._owner:
             self._closed = True
             with suppress(StreamError, OSError):  # the simulation's own error matters more
                 if self._live and not isinstance(error, KeyboardInterrupt):

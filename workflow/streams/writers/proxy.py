@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from workflow.errors import StreamBroken
+from workflow.errors import BillowError, StreamBroken
 from workflow.process.channel import SharedMemoryBuffer
 from workflow.process.helper import HelperLost, HelperProcess
 from workflow.process.service import Service
@@ -37,7 +37,7 @@ class WriterSetup:
     series: Series | None = None
     encoding: Encoding = "variable_based"
     waits_for_reader: bool = False
-    gated: bool = False  # open a `GatedWriter`
+    gated: bool = False  # open a `GatedWriter`, for a user's simulation
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def open(self) -> AdiosWriter:
@@ -137,7 +137,7 @@ class ProxyWriter:
         self._stats: Mapping[str, float] = {}
         self._missed: list[Missed] = []
         try:
-            self._helper = HelperProcess(WriterService)
+            self._helper = HelperProcess(WriterService, hidden=setup.gated)
         except (OSError, HelperLost) as e:
             raise StreamBroken(f"Cannot start a process to write {setup.path}: {e}") from e
         try:
@@ -274,10 +274,12 @@ class ProxyWriter:
 
     @contextmanager
     def _killing_if_interrupted(self) -> Iterator[None]:
-        """After Ctrl-C in mid-message, a later call could receive the reply to this one."""
+        """If a signal handler raises in mid-message, a later call could get the rest of it."""
         try:
             yield
-        except KeyboardInterrupt:
+        except BillowError:
+            raise
+        except BaseException:
             self.kill()
             raise
 

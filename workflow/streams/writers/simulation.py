@@ -33,7 +33,7 @@ POLL_S = 0.1
 NEW_RUN_S = 10.0  # for another run to announce itself, if the expected one ends before it connects
 STOP_S = 5.0  # for connected readers to take an output, after a stop signal
 HUNG_S = 10.0  # for a call without readers; one that leaves at the wrong time can deadlock ADIOS2
-REOPEN_S = 10.0  # between attempts to open a stream that has broken
+REOPEN_S = 10.0  # between attempts to open a stream, unless it has taken an output since
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -62,7 +62,8 @@ class SimulationWriter:
         self._old_note_at_s = self._find_old_note()
         self._has_begun = False
         self._has_had_reader = False
-        self._discarded = 0  # outputs since the last one that the helper got
+        self._outputs = 0  # that count towards the present opening of the stream, or the next
+        self._discarded = 0  # those of them since the last one that the helper got
         self._logged = ""
         self._helper: ProxyWriter | None = None
         self._contact = ""  # the text of the helper's contact file
@@ -86,6 +87,13 @@ class SimulationWriter:
                     return
                 break
         self._discarded += 1
+        self._count_output()
+
+    def _count_output(self) -> None:
+        self._outputs += 1
+        if self._contact:
+            self._steps.count(self._contact, self._outputs)
+        self._steps.save()
 
     def _send(self, layout: Layout) -> bool:
         if self._helper is None:
@@ -95,7 +103,9 @@ class SimulationWriter:
             return False
         self._helper.put_layout(layout, discarded=self._discarded)
         self._called_at = time.monotonic()
+        self._reopen_at = -math.inf
         self._discarded = 0
+        self._count_output()
         self._helper.missed()  # empties a list that would grow while no run is connected
         return True
 
@@ -103,31 +113,40 @@ class SimulationWriter:
         """End the stream once the readers have all outputs. An empty one awaits its first run."""
         if self._helper is not None:
             self._begin(None)
-        self._end(is_complete=True)
+        try:
+            if not self._end(is_complete=True) and self._has_had_reader:
+                with self._surviving_failure():
+                    self._open()  # a run may wait for the stream that has broken
+                self._end(is_complete=True)
+        finally:
+            self.abandon()
 
     def break_off(self) -> None:
         """Like `close`, but the readers then see a lost simulation."""
-        self._end(is_complete=False)
+        try:
+            self._end(is_complete=False)
+        finally:
+            self.abandon()
 
     def abandon(self) -> None:
         """End the stream at once."""
+        self._has_had_reader = False  # a later `close` has nobody to tell
         self._drop_helper()
         self._stops.close()
 
-    def _end(self, *, is_complete: bool) -> None:
+    def _end(self, *, is_complete: bool) -> bool:
+        """Have the helper end the stream, and return False if the stream is broken."""
         helper = self._helper
-        try:
-            if self._has_begun:
-                self._steps.save()
-            with self._surviving_failure():
-                if helper is None or not (is_complete or helper.is_idle() or helper.is_open):
-                    return
-                if self._await_helper(helper, for_run=False):
-                    helper.start_ending(is_complete=is_complete)
-                    self._called_at = time.monotonic()
-                    self._await_reply(helper)
-        finally:
-            self.abandon()
+        if helper is None:
+            return False
+        self._steps.close()
+        with self._surviving_failure():
+            is_worth_ending = is_complete or helper.is_idle() or helper.is_open
+            if is_worth_ending and self._await_helper(helper, for_run=False):
+                helper.start_ending(is_complete=is_complete)
+                self._called_at = time.monotonic()
+                self._await_reply(helper)
+        return self._helper is not None
 
     # ------------------------------------------------------------ the helper
 
@@ -151,13 +170,19 @@ class SimulationWriter:
                 break
             self._stops.sleep(0.01, until_readable=helper.fileno())
         self._contact = contact_text(self._path)
+        if self._outputs:
+            self._steps.count(self._contact, self._outputs)
+            self._steps.save()
 
     def _drop_helper(self) -> None:
+        self._steps.close()
         helper, self._helper = self._helper, None
         if helper is None:
             return
         helper.abandon()
-        if self._contact and not helper.is_open:  # no reader needs to learn of its loss
+        if helper.is_open:  # its run counts the outputs that it has missed
+            self._outputs = self._discarded = 0
+        elif self._contact:  # no reader needs to learn of its loss
             with suppress(OSError):
                 self._path.unlink()
         self._contact = ""
