@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
@@ -82,33 +82,33 @@ def torch_threads(threads: int) -> Iterator[None]:
             torch.set_num_threads(before)
 
 
-@contextmanager
-def gpu_products(*, tf32: bool) -> Iterator[None]:
+def gpu_products(*, tf32: bool) -> AbstractContextManager[None]:
     """Temporarily choose whether a GPU's matrix products round float32 factors to three digits."""
-    settings = torch.backends.cuda.matmul
-    before = settings.fp32_precision
-    settings.fp32_precision = "tf32" if tf32 else "ieee"
-    try:
-        yield
-    finally:
-        settings.fp32_precision = "none"  # which follows the switch for all backends
-        if settings.fp32_precision != before:
-            settings.fp32_precision = before
+    return _precision(torch.backends.cuda.matmul, "tf32" if tf32 else "ieee")
 
 
 @contextmanager
 def full_float32() -> Iterator[None]:
     """Temporarily keep a GPU from rounding the factors of convolutions and products to TF32."""
     cudnn: Any = torch.backends.cudnn
-    before = cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision
-    cudnn.allow_tf32 = False  # PyTorch refuses to read this switch unless the newer ones agree
-    cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
+    with ExitStack() as stack:
+        # The others follow the first, unless they were set. Setting them would end that for good.
+        for settings in (cudnn, cudnn.conv, cudnn.rnn, torch.backends.cuda.matmul):
+            if settings.fp32_precision != "ieee":
+                stack.enter_context(_precision(settings, "ieee"))
+        yield
+
+
+@contextmanager
+def _precision(settings: Any, precision: str) -> Iterator[None]:
+    before = settings.fp32_precision
+    settings.fp32_precision = precision
     try:
-        with gpu_products(tf32=False):
-            yield
+        yield
     finally:
-        cudnn.allow_tf32 = "tf32" in before
-        cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision = before
+        settings.fp32_precision = "none"  # which follows the next more general switch
+        if settings.fp32_precision != before:
+            settings.fp32_precision = before
 
 
 def _processor() -> str:

@@ -1,6 +1,8 @@
 """`GatedNet` sees as far as it declares, on any grid, and `tf32` reaches both of its passes."""
 
 import itertools
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -60,7 +62,34 @@ def test_bad_settings_are_named(settings, message):
 
 
 def may_round():
-    return torch.backends.cudnn.allow_tf32, torch.backends.cudnn.conv.fp32_precision == "tf32"
+    cudnn = torch.backends.cudnn
+    return cudnn.conv.fp32_precision == "tf32", cudnn.rnn.fp32_precision == "tf32"
+
+
+@pytest.mark.no_forks
+@pytest.mark.medium
+def test_pytorchs_switches_work_as_before_after_full_float32():
+    script = """
+import torch
+from learners.runtime.environment import full_float32
+backends = torch.backends
+parts = backends.cudnn.conv, backends.cudnn.rnn, backends.cuda.matmul
+for general in ("none", "ieee", "tf32", "none"):
+    backends.fp32_precision = general
+    print(*(part.fp32_precision for part in parts))
+    if USE:
+        with full_float32():
+            assert {part.fp32_precision for part in parts} == {"ieee"}
+backends.cudnn.allow_tf32 = backends.cuda.matmul.allow_tf32 = True
+if USE:
+    with full_float32():
+        assert {part.fp32_precision for part in parts} == {"ieee"}
+print(backends.cudnn.allow_tf32, backends.cuda.matmul.allow_tf32)
+"""
+    with_it, without = (
+        subprocess.check_output([sys.executable, "-c", f"USE = {use}{script}"]) for use in (1, 0)
+    )
+    assert with_it == without
 
 
 @pytest.mark.parametrize("tf32", [False, True])
