@@ -101,13 +101,10 @@ def _with_halo(x: Tensor, cells: int, periodic: Sequence[bool]) -> Tensor:
     for axis, wraps in enumerate(periodic, 2):
         leading = (slice(None),) * axis
         if wraps:
-            source = x
-            while source.shape[axis] < cells:
-                source = torch.cat([source, source], dim=axis)
-            before, after = (
-                source[(*leading, slice(-cells, None))],
-                source[(*leading, slice(cells))],
-            )
+            around = torch.arange(-cells, cells, device=x.device)
+            length = around.new_full((), x.shape[axis])  # as a tensor, which ONNX keeps variable
+            halos = x.index_select(axis, around % length)
+            before, after = halos.narrow(axis, 0, cells), halos.narrow(axis, cells, cells)
         else:
             sizes = [cells if other == axis else -1 for other in range(x.ndim)]
             before = x[(*leading, slice(1))].expand(sizes)

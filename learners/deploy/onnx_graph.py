@@ -19,12 +19,13 @@ from onnxscript import opset18
 from torch import Tensor, nn
 from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
-from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check
+from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check, grid_limits
 from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Runner
 from learners.deploy.nearest import ExactNearest
 from learners.deploy.onnx_file import open_session
+from learners.deploy.onnx_guards import add_guards
 from learners.deploy.onnx_kernels import prune
 from learners.deploy.onnx_scatter import remove_races
 from learners.deploy.physical import PhysicalModule, needed_inputs, output_names, repeatable_outputs
@@ -108,7 +109,9 @@ def capture(
         # A branch on the batch size leaves an upper bound, beyond which the graph may be wrong.
         bounds = [int(r.upper) for r in program.range_constraints.values() if r.upper <= MAX_BOUND]
         most = max([CHECKED_SAMPLES, *(bound + 1 for bound in bounds)])
-        check(graph, graph.runner(), surrogate, samples, TOLERANCE, max_samples=most)
+        run = graph.runner()
+        check(graph, run, surrogate, samples, TOLERANCE, max_samples=most)
+        add_guards(model.graph, grid_limits(graph, run, surrogate, samples))
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code, and each exporter stage has own types

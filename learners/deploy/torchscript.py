@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from learners.deploy.agreement import TOLERANCE, check
+from learners.deploy.agreement import TOLERANCE, GridLimits, check, grid_limits
 from learners.deploy.measurement import Batch, Runner
 from learners.deploy.physical import PhysicalModule, as_module, output_names, repeatable_outputs
 from learners.inference.methods import Output
@@ -107,15 +107,22 @@ def capture(
         undeclared = (sizes[0], *[None] * len(sizes[1:])) if name in any_grid else sizes
         shapes[name] = list(surrogate.model.needs()[name] or undeclared)
     example = tuple(torch.tensor(batch[name]) for name in function.inputs)
-    try:
-        with torch.no_grad(), warnings.catch_warnings(action="ignore"):
-            with _NoValuesInPython(example):
-                function(*example)
-            with function.symbolic_lengths():
-                traced = torch.jit.trace(_Guarded(function, shapes), example, check_trace=False)  # type: ignore[no-untyped-call]
+
+    def trace(limits: Mapping[str, GridLimits]) -> Script:
+        with torch.no_grad(), warnings.catch_warnings(action="ignore"), function.symbolic_lengths():
+            guarded = _Guarded(function, shapes, limits)
+            traced = torch.jit.trace(guarded, example, check_trace=False)  # type: ignore[no-untyped-call]
         _follow_input(traced.graph)
-        script = Script(traced, shapes, output_names(outputs, function.inputs))
-        check(script, script.runner(), surrogate, samples, TOLERANCE, kind=KIND)
+        return Script(traced, shapes, output_names(outputs, function.inputs))
+
+    try:
+        with torch.no_grad(), warnings.catch_warnings(action="ignore"), _NoValuesInPython(example):
+            function(*example)
+        script = trace({})
+        run = script.runner()
+        check(script, run, surrogate, samples, TOLERANCE, kind=KIND)
+        if limits := grid_limits(script, run, surrogate, samples):
+            script = trace(limits)
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code
@@ -155,21 +162,46 @@ def _require_shape(x: Tensor, sizes: list[int], expected: str) -> Tensor:
     return x.contiguous()  # a Fortran array is strided, which `view` would refuse
 
 
+def _require_grid(x: Tensor, least: list[int], swapped: list[int], expected: str) -> Tensor:
+    """Raise an error if a sample is outside its `GridLimits`, whose shapes are joined here."""
+    shape = list(x.size()[1:])
+    fits = True
+    for axis in range(len(least)):
+        fits = fits and shape[axis] >= least[axis]
+    for start in range(0, len(swapped), len(least)):
+        fits = fits and shape != swapped[start : start + len(least)]
+    if not fits:
+        raise ValueError(expected + ", got " + str(shape))
+    return x
+
+
 class _Guarded(nn.Module):
     """Checks the shapes in scripted code, whose branches a trace keeps."""
 
-    def __init__(self, function: PhysicalModule, shapes: Mapping[str, list[int | None]]) -> None:
+    def __init__(
+        self,
+        function: PhysicalModule,
+        shapes: Mapping[str, list[int | None]],
+        limits: Mapping[str, GridLimits],
+    ) -> None:
         super().__init__()
         self.function = function
         self._shapes = shapes
-        self._require = [torch.jit.script(_require_shape)]  # in a list, as it is no submodule
+        self._limits = limits
+        # In a list, as they are no submodules.
+        self._require = [torch.jit.script(_require_shape), torch.jit.script(_require_grid)]
 
     def forward(self, *inputs: Tensor) -> Any:
         checked = []
+        require_shape, require_grid = self._require
         for x, (name, shape) in zip(inputs, self._shapes.items(), strict=True):
             listed = ", ".join(str(size or "any") for size in ["batch", *shape])
             sizes = [-1, *(size or -1 for size in shape)]
-            checked.append(self._require[0](x, sizes, f"'{name}' must have the shape ({listed})"))
+            x = require_shape(x, sizes, f"'{name}' must have the shape ({listed})")
+            if limits := self._limits.get(name):
+                joined = [size for swapped in limits.swapped for size in swapped]
+                x = require_grid(x, limits.least, joined, limits.describe(name))
+            checked.append(x)
         return self.function(*checked)
 
 

@@ -14,6 +14,7 @@ from learners.data.inputs import Shape, fits
 from learners.inference.boundaries import Boundaries
 from learners.inference.novelty import TOPIC, NoveltyCheck
 from learners.inference.parameters import ParameterInputs
+from learners.inference.swapped_axes import swapped_grids
 from learners.inference.trained import TrainedModel
 from workflow.abilities.context_arrays import without_context
 from workflow.contract import DataContract, Difference
@@ -90,6 +91,8 @@ class InputCheck:
         shapes = [tensor.shape for tensor in tensors.values()]
         if shapes == self._last_shapes and not all(x.is_cpu for x in tensors.values()):
             return
+        if shapes != self._last_shapes:
+            self._refuse_swapped_axes(tensors)
         with suppress(RuntimeError):  # under `torch.func`, a tensor has no values
             self._parameters.check_ranges(tensors)
             if INPUT in tensors:
@@ -98,6 +101,15 @@ class InputCheck:
             if INPUT in tensors:
                 self._warn(self._of_state(tensors[INPUT]))
         self._last_shapes = shapes
+
+    def _refuse_swapped_axes(self, tensors: Mapping[str, Tensor]) -> None:
+        for name in tensors.keys() & self._samples.keys():
+            known, found = self._samples[name][1:], tuple(tensors[name].shape[2:])
+            if found in swapped_grids(known, self._contract) and found not in self._grids:
+                raise DataError(
+                    f"surrogate: '{name}' has {found} cells, which is the grid of the training "
+                    "with its axes swapped. Transpose it: the axes are (z, y, x)."
+                )
 
     def _warn(self, differences: Iterable[Difference]) -> None:
         for topic, text, doubt in differences:
@@ -119,7 +131,7 @@ class InputCheck:
             known, found = self._samples[INPUT][1:], tuple(tensors[INPUT].shape[2:])
             if found != known and found not in self._grids and _is_whole(known, self._contract):
                 text = f"The grid has {found} cells, but the model uses {known}"
-                yield Difference("grid", text, "Check the order of the axes, and the cell size.")
+                yield Difference("grid", text, "Check that the cell size is the same.")
 
     def _of_meshes(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
         if POSITIONS not in tensors or not (self._contract.edge_length or self._contract.region):

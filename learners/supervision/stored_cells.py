@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from workflow.abilities.patches import RIM
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.scoring.domain import MOST_END_CELLS, CellSizes
 
 
@@ -26,6 +26,11 @@ def repeats_in(arrays: Mapping[str, Tensor], repeated: Sequence[int]) -> list[in
 def without_repeats(fields: Tensor, repeated: Sequence[int]) -> Tensor:
     """Return the distinct cells."""
     _check_axes("repeated", repeated, fields)
+    if any(cells < 2 * count for cells, count in zip(fields.shape[2:], repeated, strict=True)):
+        raise DataError(
+            f"A grid of {tuple(fields.shape[2:])} cells is too small for learners.model.repeated="
+            f"{[*repeated]}. Each axis needs at least twice its repeated cells."
+        )
     return fields[(..., *(slice(None, -count or None) for count in repeated))]
 
 

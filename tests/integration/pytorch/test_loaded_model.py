@@ -97,12 +97,15 @@ def test_every_entry_warns_of_a_moved_mesh_if_the_model_sees_its_place(caplog, n
 
 
 @pytest.mark.parametrize("convert", [np.asarray, torch.tensor])
-def test_a_call_warns_once_of_swapped_axes(caplog, convert):
+def test_a_call_refuses_swapped_axes_and_warns_once_of_another_grid(caplog, convert):
     producer = {"use": kit.wave, "cells": [4, 6]}
     kit.run(kit.config("torch.nn:PReLU", producer=producer))
     model = kit.load()
-    for grid in ((4, 6), (6, 4), (6, 4)):
+    for grid in ((4, 6), (6, 5), (6, 5)):
         model(convert(np.ones((1, 1, *grid))))
+    for call in (model, model, lambda state: model.rollout(state, 2)):
+        with pytest.raises(billow.DataError, match="with its axes swapped"):
+            call(convert(np.ones((1, 1, 6, 4))))
     assert caplog.text.count("cells, but the model uses (4, 6)") == 1
 
 
