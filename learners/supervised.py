@@ -51,7 +51,7 @@ from learners.supervision.stored_cells import (
 )
 from learners.supervision.tiles import in_tiles
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
-from workflow.abilities.network_traits import NetworkTraits, declared_by, traits_of
+from workflow.abilities.network_traits import NetworkTraits, declared_by, has_stencil, traits_of
 from workflow.abilities.patches import RIM
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
@@ -253,16 +253,22 @@ class Supervised:
 
     def traits(self) -> NetworkTraits:
         """Return those of the network as it is constructed."""
-        return self._traits
+        return self._constructed[0]
+
+    @property
+    def has_stencil(self) -> bool:
+        """Whether the network's result depends on the size of the cells."""
+        return self._constructed[1]
 
     @cached_property
-    def _traits(self) -> NetworkTraits:
+    def _constructed(self) -> tuple[NetworkTraits, bool]:
         bare = replace(self, loss=None, predict_change=False)
         try:
             with size_limit():
-                return traits_of(build_network(on_cpu(bare), 0))
+                network = build_network(on_cpu(bare), 0)
+                return traits_of(network), has_stencil(network)
         except Exception:  # the learner reports why it cannot be built
-            return NetworkTraits()
+            return NetworkTraits(), False
 
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""
@@ -604,9 +610,11 @@ class Supervised:
         findings: LossFindings = vars(network).setdefault(FINDINGS, LossFindings())
         checked = output if findings.is_due(output, target) and not keywords else None
         if checked is not None:
-            findings.warn(unreachable_target(checked, target, self.target))
+            is_known = self._has_torch_loss or type(loss) in (RelativeError, RootMeanSquareError)
+            report = findings.refuse if is_known else findings.warn  # others may rescale the target
+            report(unreachable_target(checked, target, self.target))
             if self.loss is not None and self._has_torch_loss:  # before it can raise
-                findings.warn(unfit_labels(self.loss.use.rpartition(":")[2], target, self.target))
+                report(unfit_labels(self.loss.use.rpartition(":")[2], target, self.target))
         # A context describes all samples, so none may be left out. It has the mask instead.
         if valid is not None and (output.shape == target.shape or not keywords):
             output, target = self._without_invalid_cells(output, target, valid)

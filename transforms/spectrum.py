@@ -44,7 +44,7 @@ class LogSpectrum:
             cutoff affects.
         unit_si: The `unitSI` to which |A|^2 is converted first. As in PIConGPU, `unitSI` applies to
             |A|^2, and differs between simulations. By default a run uses the values as they are
-            stored, and a trained model converts other data to the unit of its training.
+            stored, and refuses those in a second unit. A trained model converts them.
     """
 
     frequencies: int

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from learners.networks import checked_terms, infer, seeded_rng
+from workflow.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ RANGES = {  # of the operations that can end a network, by their names in autogr
     "Softmax": (0.0, 1.0),
     "Tanh": (-1.0, 1.0),
 }
+EXCESS = 0.1  # of a target's RMS, that may lie outside such a range, as noise does
 LOSS_NODES = 64  # of the autograd graph, that are searched for a loss on labels
 COUNTS_INVALID = (
     "the loss counts invalid cells as exact, so it is too low. Give it a context, and average it "
@@ -75,6 +77,11 @@ class LossFindings:
             return False
         self.batches += 1
         return type(target) is Tensor and not target.is_meta
+
+    def refuse(self, text: str) -> None:
+        """Raise ConfigError, unless the text is empty."""
+        if text:
+            raise ConfigError(f"learners.model: {text}")
 
     def warn(self, text: str) -> None:
         """Log the first text that is not empty."""
@@ -127,7 +134,7 @@ def find_dilutions(loss: Callable[..., Any], like: Tensor) -> dict[str, Dilution
 
 
 def unreachable_target(output: Tensor, target: Tensor, name: str) -> str:
-    """Return a warning if the network's last operation cannot give the target's values, or ""."""
+    """Return a complaint if the network's last operation cannot give the target's values, or ""."""
     node = output.grad_fn
     while node is not None and _operation(node) in RESHAPES:
         node = node.next_functions[0][0]
@@ -143,7 +150,7 @@ def unreachable_target(output: Tensor, target: Tensor, name: str) -> str:
 
 
 def unfit_labels(operation: str, target: Tensor, name: str) -> str:
-    """Return a warning if a loss of this name needs labels that the target lacks, or ""."""
+    """Return a complaint if a loss of this name needs labels that the target lacks, or ""."""
     plain = operation.lower().replace("_", "")
     takes_shares = any(part in plain for part in ("bce", "crossentropy", "kldiv"))
     takes_classes = "nllloss" in plain and not any(part in plain for part in ("gauss", "poisson"))
@@ -175,7 +182,8 @@ def _operation(node: Any) -> str:
 
 
 def _lies_within(target: Tensor, low: float, high: float) -> bool:
-    return not target.numel() or not bool(((target < low - 1e-6) | (target > high + 1e-6)).any())
+    values = target.detach().float().nan_to_num()
+    return bool((values - values.clamp(low, high)).norm() <= EXCESS * values.norm())
 
 
 def _extent(target: Tensor, name: str) -> str:

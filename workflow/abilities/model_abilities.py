@@ -114,6 +114,11 @@ class ModelAttributes:
         return getattr(self._model, "relative_positions", False) is True
 
     @property
+    def has_stencil(self) -> bool:
+        """Whether it declares that it depends on the size of the cells."""
+        return getattr(self._model, "has_stencil", False) is True
+
+    @property
     def copies_moments(self) -> bool:
         """Whether a reconstruction has each cloud's mean and spread even without training."""
         return getattr(self._model, "copies_moments", False) is True

@@ -81,6 +81,15 @@ def traits_of(network: Any) -> NetworkTraits:
     )
 
 
+def has_stencil(network: Any) -> bool:
+    """Return whether a network combines a fixed number of neighbouring cells."""
+    reach = traits_of(network).reach
+    if reach is not None:
+        return 0 < reach < math.inf
+    sizes = (getattr(module, "kernel_size", None) for module in network.modules())
+    return any(isinstance(size, tuple) and math.prod(size) > 1 for size in sizes)
+
+
 def _pads_circularly(network: Any) -> bool:
     return any(getattr(one, "padding_mode", "") == "circular" for one in network.modules())
 

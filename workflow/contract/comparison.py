@@ -17,6 +17,11 @@ TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times o
 MESH_FACTOR = 3.0  # by which the edges of another mesh may be longer or shorter
 REGION_MARGIN = 1 / 3  # of its longest side, by which another mesh may reach beyond a region
 SHOWN = 8  # values of a list
+SPACING, SWAPPED = "spacing", "swapped axes"  # topics
+REFUSED = {
+    SPACING: "Its convolutions hold only for that cell size",
+    SWAPPED: "The axes seem to be swapped",
+}
 USUAL_AXES = {  # by the name of a dimension
     **dict.fromkeys(("x", "lon", "longitude"), "x"),
     **dict.fromkeys(("y", "lat", "latitude"), "y"),
@@ -33,7 +38,7 @@ class Difference(NamedTuple):
 
 
 def differences(
-    model: DataContract, data: DataContract, *, moved: bool = False
+    model: DataContract, data: DataContract, *, moved: bool = False, trains: bool = False
 ) -> list[Difference]:
     """Compare data that passes through the model's own transforms.
 
@@ -41,16 +46,24 @@ def differences(
         model: What the model was trained on.
         data: What is known of the data.
         moved: The grid may be a moving window that has left its first place.
+        trains: The model is trained on the data, so it can learn another grid.
     """
     found = [*_components(model, data), *_spectra(model, data)]
     found += mesh_differences(model, data)
     for record, dimensions in data.dimensions.items():
         if record in model.dimensions:
             found += _dimensions(record, model.dimensions[record], dimensions, moved)
+    if not trains:
+        refused = {SWAPPED, SPACING} if model.fixed_spacing else {SWAPPED}
+        found = [_as_refusal(one) if one.topic in refused else one for one in found]
     if model.interval and data.interval:
         what = "The exposure of a spectrum" if model.frequencies else "The output interval"
         found += _interval(what, model.interval, data.interval)
     return found
+
+
+def _as_refusal(difference: Difference) -> Difference:
+    return Difference(difference.topic, f"{difference.text}. {REFUSED[difference.topic]}")
 
 
 def mean_edge_length(positions: Array, edges: Array, *, roughly: bool = False) -> float:
@@ -168,6 +181,12 @@ def _dimensions(
     if not (old and new):
         return
     pairs = [(old[axis], new[axis]) for axis in old if axis in new]
+    trained, given = ([pair[side].size for pair in reversed(pairs)] for side in (0, 1))
+    is_named = all(b.name for _, b in pairs)
+    if given != trained and sorted(given) == sorted(trained) and not is_named:
+        text = _both(f"'{record}' has the shape", tuple(given), tuple(trained))
+        yield Difference(SWAPPED, text, "Check the order of the axes.")
+        return
     spacings = ((a.spacing, b.spacing) for a, b in pairs if a.spacing and b.spacing)
     if old.keys() != new.keys() or not all(_is_close(*pair) for pair in spacings):
         sizes = (
@@ -178,7 +197,7 @@ def _dimensions(
             for grid in (new, old)
         )
         doubt = "Its predictions are wrong unless the network is independent of the resolution."
-        yield Difference("spacing", _both("The grid spacing is", *sizes), doubt)
+        yield Difference(SPACING, _both("The grid spacing is", *sizes), doubt)
         return
     for a, b in pairs:
         if a.size and not _is_same_place(a, b, ignores_origin=moved and not b.name):

@@ -12,8 +12,14 @@ from typing import Any, NamedTuple
 from workflow.errors import CheckpointError
 from workflow.types import Dimension
 
-KEY, VERSION = "contract", 3
-ADDED = {"ranges": {}, "edge_length": 0.0, "logarithmic": [], "region": []}  # since version 1
+KEY, VERSION = "contract", 4
+ADDED = {  # since version 1
+    "ranges": {},
+    "edge_length": 0.0,
+    "logarithmic": [],
+    "region": [],
+    "fixed_spacing": False,
+}
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
 Region = tuple[tuple[float, float], ...]
@@ -59,6 +65,7 @@ class DataContract:
         arrays: Those of a sample, for one model step.
         components: Those that the arrays are made from, by path.
         dimensions: Of each field among them, by record.
+        fixed_spacing: Whether the model is known to hold only for their spacing. From version 4.
         directions: Of all the source's detectors.
         frequencies: Of their spectra [rad/s].
         interval: Between outputs: the exposure of a spectrum, or the spacing of a history.
@@ -78,6 +85,7 @@ class DataContract:
     arrays: Mapping[str, ArrayMeaning] = field(default_factory=dict)
     components: Mapping[str, Quantity] = field(default_factory=dict)
     dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict)
+    fixed_spacing: bool = False
     directions: tuple[tuple[float, ...], ...] = ()
     frequencies: tuple[float, ...] = ()
     interval: Interval | None = None

@@ -138,8 +138,11 @@ def _contract_check(plan: Plan) -> ContractCheck:
     """Begin the contract with what only the config shows."""
     ensemble = plan.config.source.ensemble
     logarithmic = ensemble.logarithmic if ensemble else ()
+    model = ModelAttributes(plan.model)
+    contract = plan.contract or DataContract(fixed_spacing=model.has_stencil)
     return ContractCheck(
         plan.chain,
-        replace(plan.contract or DataContract(), logarithmic=logarithmic),
-        relative_positions=ModelAttributes(plan.model).relative_positions,
+        replace(contract, logarithmic=logarithmic),
+        relative_positions=model.relative_positions,
+        trains=True,
     )

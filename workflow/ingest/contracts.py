@@ -30,7 +30,7 @@ from workflow.contract import (
     off_grid,
 )
 from workflow.contract.cloud_columns import CloudColumns
-from workflow.contract.comparison import is_same_direction
+from workflow.contract.comparison import SPACING, TOLERANCE, is_same_direction
 from workflow.contract.units import unit_text
 from workflow.ingest.chain.description import is_available
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
@@ -189,6 +189,7 @@ class ContractCheck:
         contract: That of a trained model. What it lacks is taken from the first data that has it.
         where: Starts each warning.
         relative_positions: Whether the model sees a mesh's place only through its channels.
+        trains: Whether the model is trained on the data.
 
     Attributes:
         contract: The contract so far. It is another object after each change.
@@ -201,10 +202,12 @@ class ContractCheck:
         where: str = "",
         *,
         relative_positions: bool = False,
+        trains: bool = False,
     ) -> None:
         self._chain = chain
         self._where = where
         self._relative_positions = relative_positions
+        self._trains = trains
         self.contract = contract or DataContract()
         known = {"interval": self.contract.interval, "mesh region": self.contract.region}
         self._inferred = {topic for topic, value in known.items() if not value}  # from all data
@@ -215,12 +218,14 @@ class ContractCheck:
         """Return why data does not fit, or "". The `first` output of a simulation has not moved."""
         if data == self._accepted:
             return ""
-        found = differences(self.contract, data, moved=not first)
+        found = differences(self.contract, data, moved=not first, trains=self._trains)
         found = [difference for difference in found if difference.topic not in self._inferred]
-        if refusal := self.judge([*found, *self._parameters(data)]):
+        if refusal := self.judge([*self._other_scales(data), *found, *self._parameters(data)]):
             return refusal
         self._accepted = data
         merged = with_arrays(self.contract.including(data), self._chain)
+        if any(difference.topic == SPACING for difference in found):
+            merged = replace(merged, fixed_spacing=False)
         labels = (one.label for one in merged.channels(merged.arrays))
         if self._relative_positions and not any("/position" in label for label in labels):
             merged = replace(merged, region=())
@@ -236,6 +241,16 @@ class ContractCheck:
                 self._warned.add(topic)
                 log.warning("%s%s. %s", self._where, text, doubt)
         return refusal
+
+    def _other_scales(self, data: DataContract) -> Iterable[Difference]:
+        """A stage that could convert its records, but has no unit, would mix their scales."""
+        stages = (stage for stage in self._chain if supports(stage, AdoptsUnit))
+        for path in (p for one in stages for r in one.needs() for p in data.components_of(r)):
+            found = data.components[path].scale
+            known = self.contract.components.get(path, data.components[path]).scale
+            if known and found and not math.isclose(known, found, rel_tol=TOLERANCE):
+                text = f"'{path}' has the unitSI {found:g}, but the model uses {known:g}"
+                yield Difference("", f"{text}. Set the transform's unit_si to convert both")
 
     def _parameters(self, data: DataContract) -> Iterable[Difference]:
         """An output may omit parameters, but must not have others in their place."""

@@ -230,6 +230,11 @@ class TimeWindows:
         self._tracks = {}
         self._stream = ""  # which also ends the tracks that were removed
 
+    def forget_simulation(self) -> None:
+        """Continue no window, and give later outputs none of the static fields so far."""
+        self.forget_outputs()
+        self._kept = {}
+
     def end_tracks(self, member: Member | None) -> None:
         """Release a simulation's outputs, but keep its parameters and static fields."""
         index = -1 if member is None else member.index
@@ -332,11 +337,9 @@ class TimeWindows:
         if kept and kept.checksums != sums and kept.stream == frame.stream:
             self.description = self.description.including(DataContract(varying=(record,)))
             if kept.reused:
-                self._warn(
-                    f"static {record}",
-                    f"'{record}' was taken to be static, but it has changed. Earlier outputs that "
-                    "lacked it got its first value, and later ones are dropped. Write it with "
-                    "every output.",
+                raise ConfigError(
+                    f"'{record}' has changed at time {frame.time_s:g}, but earlier outputs that "
+                    "lacked it were used with its first value. Write it with every output."
                 )
         self._kept[key] = GivenField(frame.stream, corner, sums, False, values)
         return values

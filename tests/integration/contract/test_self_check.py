@@ -217,6 +217,25 @@ def test_a_resume_notices_a_generator_that_does_not_repeat(ignores_seed):
         np.testing.assert_array_equal(np.roll(before, 1, axis=-1), after)
 
 
+def in_a_random_basin():
+    depth = np.random.default_rng().normal(size=(4, 6))
+    for step in range(30):
+        yield {"u": depth + step} | ({} if step else {"depth": depth})
+
+
+@pytest.mark.medium
+def test_such_a_generator_does_not_get_the_static_fields_of_the_earlier_one():
+    source = {"producer": {"use": in_a_random_basin}}
+    SEEN.clear()
+    settings = config(source, {**NEXT, "given": ["depth"]}, SPY)
+    run(settings, "limits.max_steps=3", "transforms.prefetch=2")
+    with pytest.raises(billow.RunFailed, match="missing: depth"):
+        billow.resume("run", "limits={}", inline=True)
+    for sample in SEEN["run"]:
+        before, depth, _ = np.frombuffer(sample, np.float32).reshape(3, 4, 6)
+        assert np.ptp(before - depth) < 1e-4
+
+
 @pytest.mark.medium
 def test_a_slow_network_is_checked_at_the_end_and_up_to_a_layer(edit, monkeypatch, caplog):
     monkeypatch.setattr("learners.replica.validation.FREE_CHECK_S", 0.0)

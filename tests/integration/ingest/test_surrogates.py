@@ -220,7 +220,7 @@ def test_the_times_of_an_adaptive_step_are_never_guessed(caplog):
 
 
 @pytest.mark.medium
-def test_other_quantities_and_time_steps_are_refused(capsys, caplog):
+def test_other_quantities_and_time_steps_are_refused(capsys):
     def series(path, names="xy", **options):
         fields = [dict.fromkeys(names, wave(i)) for i in range(8)]
         return str(write(path, fields, **{"units": {"u": "m/s"}} | options))
@@ -230,12 +230,11 @@ def test_other_quantities_and_time_steps_are_refused(capsys, caplog):
         (series("flux.bp5", units={"u": "kg/m^2/s"}), "unit m^-2 kg s^-1"),
         (series("turned.bp5", "xz"), "components ['u/x', 'u/z']"),
         (series("slow.bp5", dt=3.0), "these are 3 s"),
+        (series("fine.bp5", spacing=0.5), "grid spacing is 0.5 m in x"),
     ]:
-        for command in ("evaluate", "infer") if "flux" in path else ("evaluate",):
+        for command in ("evaluate", "infer") if path.startswith("f") else ("evaluate",):
             assert main([command, "run", "--on", path, "--out", "out.bp5"]) == 2
             assert words in capsys.readouterr().err
-    scores("--on", series("fine.bp5", spacing=0.5))
-    assert "grid spacing is 0.5 m in x" in caplog.text
 
 
 @pytest.mark.medium

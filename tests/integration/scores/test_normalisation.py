@@ -1,5 +1,6 @@
 """Normalisation must not defeat a user's loss, last layer or physics."""
 
+import re
 from dataclasses import dataclass
 
 import numpy as np
@@ -55,8 +56,12 @@ def classifier(layer="Identity", **model):
 )
 def test_a_model_that_needs_raw_targets_is_told_the_one_setting(model, caplog):
     settings = classifier(**model)
-    run(settings)
-    assert ADVICE in caplog.text
+    if model == {"loss": {"use": own_entropy}}:  # it could have rescaled the labels itself
+        run(settings)
+        assert ADVICE in caplog.text
+    else:
+        with pytest.raises(billow.RunFailed, match=re.escape(ADVICE)):
+            run(settings)
     caplog.clear()
     summary = run(settings, RAW, out="raw")
     assert ADVICE not in caplog.text

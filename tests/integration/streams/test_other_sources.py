@@ -335,3 +335,9 @@ def test_a_run_names_and_counts_unusable_files(run_small, tmp_path, caplog, foll
     assert sum(message.startswith("Skipping an output") for message in caplog.messages) == 7
     replayed = [frames[0].iteration for frames in producer.iterations(0, hosting=Hosting.INLINE)]
     assert replayed == list(range(6, 13))
+
+
+def test_variable_based_bp4_is_refused_as_it_has_only_the_last_time(tmp_path):
+    path = write(tmp_path / "s.bp4", iteration_encoding="variable_based")
+    with pytest.raises(ConfigError, match="variable-based BP4"):
+        read(path)

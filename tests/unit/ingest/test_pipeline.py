@@ -88,11 +88,10 @@ def test_spectra_are_converted_to_the_unit_of_the_model(trained, caplog):
     assert not caplog.text
 
 
-def test_a_run_without_a_unit_warns_of_spectra_with_another(caplog):
+def test_a_run_without_a_unit_refuses_spectra_with_another():
     pipeline = Pipeline(CHAIN, seed=1)
-    for si in (1.0, 4.0):
-        pipeline.sample(radiation(si=si))
-    assert "unitSI 4, but the model uses 1" in caplog.text
+    pipeline.sample(radiation(si=1.0))
+    assert "unitSI 4, but the model uses 1. Set" in pipeline.sample(radiation(si=4.0)).reason
 
 
 def test_the_exposure_is_the_interval_of_the_outputs_that_have_spectra():

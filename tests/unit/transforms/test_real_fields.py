@@ -306,6 +306,12 @@ def test_forcing_that_changes_is_never_reused():
     assert [(s.iteration, s.arrays["input"][1, 0]) for s in made] == [(1, 1), (2, 2), (5, 5)]
 
 
+def test_forcing_that_changes_after_it_was_reused_is_an_error():
+    frames = [frame(i, {"u": X} | ({} if i % 3 else {"f": X + i})) for i in range(6)]
+    with pytest.raises(ConfigError, match=r"'f' has changed .* Write it with every output"):
+        samples([NextStep(**U, given=("f",))], frames)
+
+
 # ---------------------------------------------------------------- blow-ups
 
 

@@ -143,7 +143,8 @@ class PretrainedCheck:
 
     def compare(self, own: DataContract) -> None:
         """Warn of each difference once, or raise ConfigError."""
-        found = [*channel_differences(self._source, own), *differences(self._source, own)]
+        found = [*channel_differences(self._source, own)]
+        found += differences(self._source, own, trains=True)
         if self._keeps_statistics:
             found = [d._replace(doubt=d.doubt and f"{d.doubt} {ONLY_WEIGHTS}") for d in found]
         else:

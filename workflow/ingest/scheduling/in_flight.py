@@ -493,12 +493,12 @@ class InFlight:
         if self._has_other_values and not self.is_other_file():
             log.warning(
                 "The source does not repeat its outputs: iteration %d has other values than before "
-                "the resume. No time window spans the change, but static fields keep their earlier "
-                "values. A generator should draw its random numbers from its argument 'seed'.",
+                "the resume. No time window or static field spans the change. A generator should "
+                "draw its random numbers from its argument 'seed'.",
                 result.iteration,
             )
             if self.ordered is not None:
-                self.ordered.windows.forget_outputs()
+                self.ordered.windows.forget_simulation()
         self._to_repeat = []
 
     # ------------------------------------------------------------ boxes without a result

@@ -437,10 +437,9 @@ class AdiosReader(StepReader):
             self._check_file_encoding(step, number)
         bp4 = number == 1 and opened.engine.Type() == "BP4Reader"
         if bp4 and step.attribute("/iterationEncoding") == "variableBased":
-            self._warnings.warn(
-                "bp4",
-                "variable-based BP4 shows the last step's attributes in every step, so iteration "
-                "numbers, times and units may be wrong. Write BP5, or one file per iteration",
+            raise ConfigError(
+                f"{self._file} is a variable-based BP4 file, which shows the times and units of "
+                "its last output in all of them. Write BP5, or one file per iteration."
             )
         self._waiting = list_iterations(step, name=self.name)
         with suppress(DataError):  # host names only guide the assignment of boxes

@@ -1,0 +1,20 @@
+"""An export with a contract of version 4, which says that it holds for one cell size."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import billow
+
+
+def test_it_refuses_a_file_with_another_cell_size(tmp_path):
+    model = billow.load_model(Path(__file__).with_name("contract-4") / "model.safetensors")
+    for spacing in (0.25, 0.5):
+        with billow.Writer(tmp_path / f"{spacing}.bp5", spacing=spacing) as writer:
+            writer.write(0, {"u": np.sin(np.arange(8.0))})
+    assert model.predict(tmp_path / "0.25.bp5")["target"].shape == (1, 1, 8)
+    with pytest.raises(
+        billow.ConfigError, match=r"spacing is 0\.5 m in x, but the model uses 0\.25"
+    ):
+        model.predict(tmp_path / "0.5.bp5")
