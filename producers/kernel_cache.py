@@ -36,14 +36,16 @@ def own_folder() -> Path:
 
 
 def cached_kernel(**options: Any) -> Callable[[Callable[..., Any]], Any]:
-    """Like `numba.njit(cache=True)`. The process's other functions keep their own cache."""
+    """Like `cached_njit`. The process's other functions keep their own cache."""
     import numba
+
+    from workflow.utils.compiled import cached_njit
 
     def decorate(function: Callable[..., Any]) -> Any:
         settings: Any = numba.config
         folder, settings.CACHE_DIR = settings.CACHE_DIR, str(own_folder())
         try:
-            return numba.njit(cache=True, **options)(function)
+            return cached_njit(**options)(function)
         finally:
             settings.CACHE_DIR = folder
 

@@ -11,6 +11,8 @@ from numba import carray, njit, types  # type: ignore[attr-defined]
 from numba.core.cgutils import voidptr_t
 from numba.extending import intrinsic
 
+from workflow.utils.compiled import cached_njit
+
 BLOCK = 1024  # gradient values per block
 ADDRESSES = types.uintp[::1]
 WEIGHTS = types.float64[::1]
@@ -87,7 +89,7 @@ def _put_sum_of(addresses, weights, over, begin, end, update):
     _divide(total, over, update[begin:end])
 
 
-@njit([types.void(ADDRESSES, WEIGHTS, types.float64, types.float32[::1])], cache=True)
+@cached_njit([types.void(ADDRESSES, WEIGHTS, types.float64, types.float32[::1])])
 def put_sum(addresses, weights, over, update):
     """Write the weighted sum of the gradients, divided by `over`, to `update` (d,).
 
@@ -119,7 +121,7 @@ def _add_products(addresses, begin, end, gram):
             gram[i, j] += _product(mine, _block(addresses[j], begin, end))
 
 
-@njit([types.void(ADDRESSES, types.float32[::1], types.float64[:, ::1])], cache=True)
+@cached_njit([types.void(ADDRESSES, types.float32[::1], types.float64[:, ::1])])
 def put_mean_with_products(addresses, mean, gram):
     """Write the mean like `put_sum` and add all dot products to `gram` (k + 1, k + 1).
 

@@ -5,13 +5,15 @@ import numpy as np
 from numba import njit, types
 from numba.extending import intrinsic
 
+from workflow.utils.compiled import cached_njit
+
 BLOCK = 1024  # values that stay in the first-level cache between the loops of `scan`
 SOURCES = [types.Array(kind, 2, "C", readonly=True) for kind in (types.float32, types.float64)]
 SCALE = types.Array(types.float64, 1, "C", readonly=True)
 SIGNATURES = [types.void(one, SCALE, SCALE, types.int64, types.float32[:, ::1]) for one in SOURCES]
 
 
-@njit(SIGNATURES, nogil=True, cache=True, error_model="numpy")
+@cached_njit(SIGNATURES, nogil=True, error_model="numpy")
 def standardise(source, mean, std, first, out):
     """Write (source - mean) * (1 / std), in float64, to the rows of `out` from `first` on.
 
@@ -84,7 +86,7 @@ def _convert(values, fill, scale, out):
             out[i] = (nan if values[i] == fill else values[i]) * scale
 
 
-@njit(nogil=True, cache=True, error_model="numpy")
+@cached_njit(nogil=True, error_model="numpy")
 def scan(values, fill, scale, out, shift, all_valid):
     """Measure (n,) values, reading each from memory once.
 

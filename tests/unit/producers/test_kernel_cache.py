@@ -75,3 +75,26 @@ def test_a_part_that_another_process_compiles_is_left_until_last(tmp_path, monke
         fcntl.flock(other, fcntl.LOCK_EX)
         kernel_cache.compile_once([first, second])
     assert order == ["second", "first"]
+
+
+@pytest.mark.medium
+def test_kernels_run_although_their_cache_cannot_be_written(tmp_path):
+    code = """
+import resource, signal
+import numpy as np
+signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))  # as on a full disk, files stay empty
+
+import learners.reducers.kernels
+from producers.solver.fields import half_step_b
+from workflow.arrays.kernels import standardise
+
+half_step_b(np.zeros((6, 1, 4, 4), np.float32), np.float32(0.1), 0)
+out = np.empty((1, 2), np.float32)
+standardise(np.array([[3.0, 5.0]]), np.ones(1), np.full(1, 2.0), 0, out)
+print(out.tolist())
+"""
+    environment = os.environ | {"NUMBA_CACHE_DIR": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"}
+    printed = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True)
+    assert printed.strip() == "[[1.0, 2.0]]"
+    assert not [*tmp_path.rglob("*.nbc")]
