@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -27,7 +27,8 @@ SCAN_S = 0.05  # interval between searches for a member's streams
 class Output:
     """One output of a member, with its own iteration number and time.
 
-    `content` is its `Layout`, or stands for one that a transform actor holds.
+    `content` is its `Layout`, or stands for one that a transform actor holds. If that has more
+    records than `digest` covers, `whole_digest` covers them all.
     """
 
     iteration: int
@@ -35,6 +36,11 @@ class Output:
     digest: str
     parameters: Mapping[str, float]
     content: Any
+    whole_digest: str | None = None
+
+    def repeats(self, digest: str) -> bool:
+        """Return whether an earlier output with this digest had the same values."""
+        return digest in (self.digest, self.whole_digest)
 
     @classmethod
     def of(cls, layout: Layout) -> Output:
@@ -134,6 +140,34 @@ class LastOutput:
     def state(self) -> StreamState:
         state = self._feed.state()
         return StreamState.RUNNING if self._latest and state is StreamState.ENDED else state
+
+    def close(self) -> None:
+        self._feed.close()
+
+
+class UsedDigests:
+    """Gives the outputs of another feed the digests that a `StreamFeed` of their `records` would.
+
+    A run that computes its members can then resume one that has read their streams, and vice versa.
+    """
+
+    def __init__(self, make: MakeFeed, records: UsedRecords) -> None:
+        self._feed = make()
+        self._records = records
+        self._open = LayoutOpener("member")
+        self.pid = self._feed.pid
+        self.empty_at = 0.0
+
+    def poll(self) -> Output | None:
+        output = self._feed.poll()
+        self.empty_at = self._feed.empty_at
+        if output is None:
+            return None
+        used = self._records.copy(self._open(output.content))
+        return replace(output, digest=_digest(used), whole_digest=output.digest)
+
+    def state(self) -> StreamState:
+        return self._feed.state()
 
     def close(self) -> None:
         self._feed.close()

@@ -28,7 +28,7 @@ from workflow.config.member_hosting import actors_compute
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.attempts import Attempt, FeedAttempt, ProcessAttempt
 from workflow.ensemble.design import Design, MemberSpec
-from workflow.ensemble.feeds import Feed, LastOutput, MakeFeed, OpenFeed, Output
+from workflow.ensemble.feeds import Feed, LastOutput, MakeFeed, OpenFeed, Output, UsedDigests
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
 from workflow.ensemble.idle_helpers import close_idle_helpers
 from workflow.ensemble.joined_feed import finished_feed
@@ -221,7 +221,10 @@ class Multiplexer:
         template = self._source.producer
         attempt: Attempt
         if template is not None and self.in_feeds:
-            attempt = FeedAttempt(self._open(spec.index, partial(open_member, template, spec)))
+            compute: MakeFeed = partial(open_member, template, spec)
+            if self._records is not None and not actors_compute(self._source, inline=False):
+                compute = partial(UsedDigests, compute, self._records)
+            attempt = FeedAttempt(self._open(spec.index, compute))
         elif self._ensemble.files:
             files = [Path(file).absolute() for file in self._ensemble.files[spec.index]]
             name = f"member-{spec.index}"
@@ -248,7 +251,7 @@ class Multiplexer:
                 break
             self._on_repeated(member.spec.index, member.outputs - running.skip, repeated)
             running.skip -= 1
-            running.diverged = not running.skip and repeated.digest != member.digest
+            running.diverged = not running.skip and not repeated.repeats(member.digest)
             if running.diverged:
                 log.warning(
                     "Member %d does not repeat its outputs, so no time window spans its restart.",
