@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/time.h>
 
 enum { NY = 20, NX = 28 };
@@ -58,7 +59,9 @@ int main(int argc, char **argv) {
   /* All ranks must open the stream in the same clock second; see docs/limits.md. */
   for (struct timeval t; rank == 0 && gettimeofday(&t, NULL) == 0 && t.tv_usec / 100000 != 1;) {}
   MPI_Barrier(MPI_COMM_WORLD);
+  const mode_t usual = umask(077); /* whoever can read a contact file can take the outputs */
   adios2_engine *output = adios2_open(to, "state", adios2_mode_write);
+  umask(usual);
   adios2_engine *input = adios2_open(from, "predictions", adios2_mode_read);
   if (!output || !input) MPI_Abort(MPI_COMM_WORLD, 1);
 

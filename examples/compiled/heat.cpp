@@ -2,6 +2,7 @@
 // Usage: heat NAME ENGINE OUTPUTS, as in: mpirun -n 4 ./heat state SST 100
 #include <adios2.h>
 #include <mpi.h>
+#include <sys/stat.h>
 #include <sys/time.h>
 
 #include <cmath>
@@ -37,7 +38,10 @@ int main(int argc, char **argv) {
     // All ranks must open the stream in the same clock second; see docs/limits.md.
     for (timeval now; rank == 0 && gettimeofday(&now, nullptr) == 0 && now.tv_usec / 100000 != 1;) {}
     MPI_Barrier(MPI_COMM_WORLD);
+    const mode_t usual = umask(077);  // whoever can read a contact file can take the outputs
+    if (std::string(argv[2]) != "SST") umask(usual);
     adios2::Engine output = io.Open(argv[1], adios2::Mode::Write);
+    umask(usual);
 
     for (int step = 0; step < 5 * std::stoi(argv[3]); step++) {
       if (step % 5 == 0) {

@@ -3,7 +3,14 @@
 program heat
   use adios2
   use mpi
+  use iso_c_binding, only: c_int
   implicit none
+  interface
+    integer(c_int) function set_umask(mask) bind(c, name='umask')
+      import :: c_int
+      integer(c_int), value :: mask
+    end function
+  end interface
   integer(8), parameter :: nx = 28, rows = 20
   real(8), parameter :: dt = 0.25d0, alpha = 0.1d0, pi = acos(-1d0)
   type(adios2_adios) :: adios
@@ -14,7 +21,7 @@ program heat
   character(len=4096) :: name, engine, text
   real(8), allocatable :: T(:, :), own(:, :)
   integer(8) :: first, ny, i, j
-  integer :: rank, ranks, below, above, outputs, step, err, clock(8)
+  integer :: rank, ranks, below, above, outputs, step, err, clock(8), mask
 
   call MPI_Init(err)
   call MPI_Comm_rank(MPI_COMM_WORLD, rank, err)
@@ -49,7 +56,10 @@ program heat
     if (clock(8)/100 == 1) exit
   end do
   call MPI_Barrier(MPI_COMM_WORLD, err)
+  ! Whoever can read a contact file can take the outputs.
+  if (engine == 'SST') mask = set_umask(int(o'077'))
   call adios2_open(output, io, trim(name), adios2_mode_write, err)
+  if (engine == 'SST') mask = set_umask(mask)
   if (err /= 0) call MPI_Abort(MPI_COMM_WORLD, 1, err)
 
   do step = 0, 5*outputs - 1

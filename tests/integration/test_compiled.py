@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.support.command_line import started
+from tests.support.command_line import started, wait_until
 from workflow import streams
 from workflow.cli import main
 from workflow.config.loader import load_config
@@ -64,6 +64,8 @@ def folder(tmp_path_factory):
 def test_the_stream_has_the_solution_with_one_box_per_rank(folder, program, ranks):
     layout, frames = load_config(folder / "heat.yaml").source.layout, []
     with mpirun(folder, ranks, f"./{program}", program, "SST", OUTPUTS) as solver:
+        wait_until((folder / f"{program}.sst").exists, solver)
+        assert not (folder / f"{program}.sst").stat().st_mode & 0o077
         reader = streams.open_reader("sst", folder / program, name="a", layout=layout, apart=True)
         while reader.state() not in OVER:
             if (arrival := reader.poll()) is None:

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow.monitor.run_data import RunData
+from workflow.types import Array
+from workflow.utils.credentials import hide_credentials
 from workflow.utils.csv_cells import escape_cell
 
 
@@ -24,10 +26,16 @@ def write_csv(run: RunData, folder: Path) -> list[Path]:
         with file.open("w", newline="", encoding="utf-8") as text:
             rows = csv.writer(text)
             rows.writerow(map(format_cell, table))
-            columns = [column.tolist() for column in table.columns.values()]
+            columns = [_public_values(*item) for item in table.columns.items()]
             rows.writerows(map(format_cell, row) for row in zip(*columns, strict=True))
         files.append(file)
     return files
+
+
+def _public_values(name: str, column: Array) -> list[Any]:
+    """Return a column without credentials, such as those among the parameters of a member."""
+    values: list[Any] = column.tolist()
+    return values if column.dtype.kind in "biuf" else [hide_credentials(v, name) for v in values]
 
 
 def format_cell(value: Any) -> Any:

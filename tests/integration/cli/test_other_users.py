@@ -13,6 +13,7 @@ import pytest
 import billow
 from workflow.cli.app import main
 from workflow.errors import CheckpointError
+from workflow.state.journal import Journal
 
 pytestmark = pytest.mark.medium
 
@@ -100,6 +101,14 @@ def test_no_output_of_a_command_has_a_credential(here, command, capsys):
     written = content(Path(command.split()[-1]))
     assert written
     assert SECRET.encode() not in written + "".join(capsys.readouterr()).encode()
+
+
+def test_the_tables_of_a_report_have_no_credential(here):
+    with Journal(here / "run/journal/ensemble.jsonl", "ensemble") as journal:
+        journal.write("ensemble/member", parameters={"api_key": SECRET}, why=f"token={SECRET}")
+    assert main(["report", "run", "--csv", "tables"]) == 0
+    assert Path("tables/ensemble.member.csv").read_text().count("***") == 2
+    assert SECRET.encode() not in content(Path("tables")) + content(Path("run/report.html"))
 
 
 def test_an_export_without_its_credential_predicts_like_the_run(here):

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 from workflow.streams.files.series import PATTERN, resolve_source
+from workflow.streams.sst.access import SHARE
 from workflow.streams.sst.presence import (
     MAX_CONTACT_BYTES,
     WriterState,
@@ -93,6 +94,8 @@ def read_contact(path: Path | str) -> tuple[Contact | None, str]:
         return None, "there is no contact file: the writer has not started, or writes elsewhere"
     except IsADirectoryError:
         return None, f"{file} is a folder, not an SST contact file; try engine bp5"
+    except PermissionError:
+        return None, f"the contact file is private; its writer can share it with {SHARE}=1"
     except OSError as e:
         return None, f"the contact file cannot be read: {e.strerror}"
     text = content.decode("ascii", "replace")
