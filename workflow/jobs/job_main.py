@@ -44,6 +44,7 @@ from workflow.jobs.simulation import Simulation
 from workflow.jobs.submitted_code import changed_code
 from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
+from workflow.state.divergence import describe_divergence
 from workflow.state.liveness import ending_kind, read_summary
 from workflow.utils.backoff import Backoff
 from workflow.utils.descendants import owning_descendants
@@ -107,6 +108,8 @@ class Supervisor:
                 )
             code = self._attempt()
             if code in (DONE, BAD_INPUT) or (code == FAILED and self._has_ended()):
+                return code
+            if code == FAILED and self._has_diverged():  # a requeued job would do so again
                 return code
             if self._stopping():
                 break
@@ -249,8 +252,12 @@ class Supervisor:
         return code or FAILED
 
     def _has_ended(self) -> bool:
-        """Return whether the run has reached the end of its data."""
-        return (read_summary(self._folder) or {}).get("status") == "ended"
+        """Return whether the run has reached the end of its data, even if it has diverged."""
+        key = "stream_state" if self._has_diverged() else "status"
+        return (read_summary(self._folder) or {}).get(key) == "ended"
+
+    def _has_diverged(self) -> bool:
+        return bool(describe_divergence(read_summary(self._folder)))
 
     def _must_end(self) -> bool:
         return bool(self._signals.difference(WARNINGS)) or self._cancelled()

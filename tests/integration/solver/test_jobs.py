@@ -9,6 +9,7 @@ import pytest
 from tests.support.command_line import wait_for_event, wait_until
 from tests.support.solvers import OUTPUTS, WRITER, start_in, write_config
 from workflow.cli.app import main
+from workflow.state.checkpoint import ends_diverged
 from workflow.state.journal import read_journal
 from workflow.state.liveness import read_summary
 from workflow.utils.processes import python_environment
@@ -133,3 +134,17 @@ def test_a_restart_that_slurm_refuses_does_not_end_the_solver(job, tmp_path):
         (tmp_path / "hold-20").unlink()
         assert process.wait(120) == 3, process.output()
     assert (tmp_path / "result").exists()
+
+
+def test_a_diverged_run_fails_its_job_and_is_not_requeued(job, tmp_path, capsys):
+    growing = "{use: 'tests.support.user_code:Exploding', lr: 0.01, after: 0, factor: 1}"
+    settings = f"learners.optimizer={growing}", "limits.steps_after_end=10000000"
+    with job(*settings) as process:
+        wait_until(lambda: (tmp_path / "result").exists(), process)
+        wait_until(lambda: ends_diverged(tmp_path / "run"), process)
+        process.send_signal(signal.SIGUSR1)
+        assert process.wait(120) == 3, process.output()
+    assert not (tmp_path / "requeued").exists()
+    capsys.readouterr()
+    main(["status", "run"])
+    assert "The run diverged" in capsys.readouterr().out
