@@ -224,7 +224,9 @@ class BaseRun(ABC):
                 summary = self._close(executor)
             finally:
                 self._heartbeat.close()
-            self.journal.write("run/end", value=self.status, why=self.reason)
+            self.journal.write(
+                "run/end", value=self.status, why=self.reason, signal=self.stop_asked
+            )
             self.journal.close()
         has_read = hasattr(self, "ingest") and self.ingest.in_flight.begun
         self.departure.complete(has_read=has_read, stopping=lambda: bool(self.stop_asked))
@@ -446,6 +448,7 @@ class BaseRun(ABC):
         self.meter.earlier = totals["stage_s"]
         self.restarts.earlier = totals["restarts"]
         self.damaged_frames = totals["damaged_frames"] + lost
+        self.supervisor.note_resume()
 
     # ------------------------------------------------------------ the loop
 
@@ -638,11 +641,27 @@ class BaseRun(ABC):
             self._set_outcome("failed", f"{self.ingest.stream} ended, but {lost}")
             return True
         after_end = self.config.limits.steps_after_end
+        if lost_steps := self._steps_without_samples():
+            self._set_outcome(
+                "failed",
+                f"The run has lost {lost_steps} of its planned steps: the checkpoint has none of "
+                "replay's samples, and the source has no further ones. Its weights are intact. To "
+                "train on, resume with a simulation that sends more.",
+            )
+            return True
         if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
             self.feed.pacing.end(after_end)
             return False
         self._set_outcome("ended", "")
         return True
+
+    def _steps_without_samples(self) -> int:
+        """Return the steps that are left at the end of the data, if a resume has emptied replay."""
+        pacing, steps = self.feed.pacing, self.training.steps
+        after_end = max(pacing.after_end, self.config.limits.steps_after_end)
+        if self.feed.awaits_samples:
+            return max(0, pacing.steps_for(pacing.samples, after_end=after_end) - steps)
+        return after_end if steps and not pacing.warm else 0
 
     def _watch_drops(self) -> None:
         """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""

@@ -197,6 +197,8 @@ class Run(BaseRun):
             if self.learners.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
             self._schedule.compare(self.training.steps, is_all=self.status == "ended")
+            if self.stop_asked and resume.is_external_live_stream(self.plan) and self.ingest.over():
+                self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
             ending.save_weights()
             self._conclude(checkpointer, leave)
         except (Exception, SystemExit) as e:
@@ -266,19 +268,18 @@ class Run(BaseRun):
             verify_pretrained(model, {**self.plan.pretrained, "seed": self.config.seed})
 
     def _catch_up(self, saved: resume.LoadedCheckpoint) -> None:
-        """Read the data again that the weights of an incomplete checkpoint were trained on."""
+        """Read the data again that a checkpoint's weights were trained on, and that it lacks."""
         steps = catch_up.CatchUp(self.plan, saved, self.journal.path, self.training, self.feed)
         while steps.remain() and not (self.supervisor.file_was_replaced or self._exhausted()):
             if self.stop_asked:
                 raise StopWaiting
             self.meter.time("produce", self.supervisor.produce)
-            self._feed()
-            taken = steps.turn()
+            taken = steps.turn(self.ingest.ready)
             self.ingest.turn()
             self.dispatcher.turn(0.0 if taken else TURN_S)
             self._supervise_source()
             self._on_turn()
-        steps.finish()
+        steps.finish(stream_has_ended=self.supervisor.needs_no_writer)
 
     def _resize(self) -> None:
         self._is_resizing = not self._scaler.turn()

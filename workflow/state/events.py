@@ -102,7 +102,7 @@ EVENTS = {
     "replay/fill": "The numbers of samples in a replay shard.",
     "replay/pace": "The steps that were drawn since the last output, and the outputs `waiting`.",
     "run/bottleneck": "The part that limits the run's rate.",
-    "run/end": "The run is over, with the status in `value`.",
+    "run/end": "The run is over, with the status in `value`, and any `signal` that it got.",
     "run/finishing": "The work that remains after the last step.",
     "run/heartbeat": "The driver is alive. `why` says what it waits for, if anything.",
     "run/repeat": "So many lost steps are taken again. Their earlier events are superseded.",

@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -305,9 +306,11 @@ def test_damaged_frames_are_counted_as_lost(stopped, tmp_path, part, damage, set
     assert main(["export", str(stopped), "--out", str(tmp_path / "model")]) == 0
     assert billow.load_model(tmp_path / "model", trust="tests").about["step"] == 8
     settings += ("limits.max_steps=null",)
-    summary = billow.resume(stopped, *settings, inline=True).summary
+    with nullcontext() if part else pytest.raises(billow.RunFailed, match="its planned steps"):
+        billow.resume(stopped, *settings, inline=True)
+    summary = billow.load_run(stopped).summary
     assert summary["damaged_frames"] == len(lost) > 0
-    assert (summary["status"], summary["ledger_closed"]) == ("ended", True)
+    assert summary["ledger_closed"]
     verify_checkpoint(list_checkpoints(stopped)[0])
 
 

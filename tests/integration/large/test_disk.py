@@ -1,4 +1,4 @@
-"""Periodic checkpoints keep to their budget, a stop saves everything, and a crash is counted."""
+"""Periodic checkpoints keep to their budget, a stop saves everything, and a crash costs no step."""
 
 import shutil
 import threading
@@ -11,6 +11,7 @@ from tests.integration.large import kit
 from tests.integration.pytorch.kit import events, load
 from workflow.arrays import stored
 from workflow.cli.display.final_block import print_summary
+from workflow.driver.checkpoints import resume
 from workflow.state import checkpoint
 from workflow.state.checkpoint import list_checkpoints, read_resume_state, verify_checkpoint
 
@@ -21,6 +22,11 @@ FRAME_BYTES = 4 * 256 * 256
 OUTPUTS = 120
 SETTINGS = "replay.reservoir=3", "replay.recent=2", "learners.checkpoint_every=10"
 KEEP_ALL = "learners.keep_checkpoints=99"
+MOMENTUM = (
+    "learners.count=3",
+    "reducer={rule: median, momentum: 0.5}",
+    "replay.batches_per_sample=3",
+)
 
 
 def train(*overrides, out="run", size=16, inline=True):
@@ -108,38 +114,76 @@ def crash_after(step):
 
 
 @pytest.mark.parametrize(
-    ("budget", "size", "inline"),
+    ("budget", "size", "more", "inline"),
     [
-        (0, 16, True),
-        (0.15, 16, True),
-        (0.02, 128, True),
-        pytest.param(0.15, 16, False, marks=pytest.mark.slow),
+        (0, 16, (), True),
+        (0.15, 16, MOMENTUM, True),
+        (0.02, 128, ("validation.keep_best=true",), True),
+        pytest.param(0.15, 16, (), False, marks=pytest.mark.slow),
     ],
 )
-def test_after_a_crash_the_weights_are_safe_and_the_ledger_counts_the_rest(
-    budget, size, inline, request
-):
+def test_after_a_crash_the_source_is_read_again(budget, size, more, inline, request):
     if not inline:
         request.getfixturevalue("ray_session")
-    train(f"replay.checkpoint_budget={budget}", KEEP_ALL, size=size, inline=inline)
-    crash_after(45)
-    step = load().about["step"]
-    assert step > 30
+    settings = f"replay.checkpoint_budget={budget}", KEEP_ALL, *more
+    whole = train(*settings, size=size, inline=inline).summary
+    losses = [event["value"] for event in events("learner/loss")]
+    crash_after(25)
+    assert not is_whole(list_checkpoints(Path("run"))[0])
     summary = billow.resume("run", inline=inline).summary
+    for key in ("status", "training_steps", "weights_digest", "loss_last", "best", "ledger"):
+        assert summary[key] == whole[key]
+    assert [event["value"] for event in events("learner/loss")] == losses
+
+
+@pytest.mark.parametrize("budget", [0, 0.15])
+def test_without_its_samples_a_run_takes_the_due_steps_on_later_ones(budget, monkeypatch):
+    monkeypatch.setattr(resume, "_can_read_again", lambda plan, saved: False)
+    whole = train(f"replay.checkpoint_budget={budget}", KEEP_ALL).summary
+    crash_after(45)
+    summary = billow.resume("run", inline=True).summary
     assert (summary["status"], summary["ledger_closed"]) == ("ended", True)
-    assert summary["training_steps"] > step + 10
+    assert summary["training_steps"] == whole["training_steps"]
     assert (summary["damaged_frames"], summary["updates_skipped"]) == (0, 0)
     unsaved = summary["ledger"]["unsaved"]
-    assert 0 < unsaved < 5 if budget > 0.1 else unsaved == 5
+    assert 0 < unsaved < 5 if budget else unsaved == 5
     assert f"no room for {unsaved} of the 5 samples" in " ".join(summary["warnings"])
     assert not events("checkpoint/damaged")
-    assert summary["rollout"]["beats"]
 
 
-def test_a_crash_after_the_end_of_the_stream_ends_with_the_saved_weights():
-    settings = "replay.checkpoint_budget=0", "limits.steps_after_end=40", KEEP_ALL
-    steps = train(*settings).summary["training_steps"]
-    crash_after(steps - 15)
-    step = load().about["step"]
+def test_once_the_stream_has_ended_a_checkpoint_has_all_frames():
+    whole = train("replay.checkpoint_budget=0", "limits.steps_after_end=40", KEEP_ALL).summary
+    crash_after(whole["training_steps"] - 38)
+    assert is_whole(list_checkpoints(Path("run"))[0])
     summary = billow.resume("run", inline=True).summary
-    assert (summary["status"], summary["training_steps"]) == ("ended", step)
+    assert summary["weights_digest"] == whole["weights_digest"]
+
+
+def test_steps_that_are_lost_for_good_fail_the_run():
+    steps = train("limits.steps_after_end=40", KEEP_ALL).summary["training_steps"]
+    crash_after(steps - 15)
+    newest = list_checkpoints(Path("run"))[0]
+    shutil.rmtree(newest / "frames")
+    step = load().about["step"]
+    for _ in range(2):
+        with pytest.raises(billow.RunFailed, match=f"lost {steps - step} of its planned steps"):
+            billow.resume("run", inline=True)
+    assert load().about["step"] == step
+
+
+def write_series(outputs):
+    for number, field in enumerate(kit.frames(max(outputs) + 1, GRID)):
+        if number in outputs:
+            with billow.Writer(f"u_{number}.bp5") as writer:
+                writer.write(number, {"u": field})
+
+
+def test_new_outputs_are_trained_on_although_earlier_files_are_gone():
+    write_series(range(60))
+    files = "source={contact: u_%T.bp5}"
+    whole = train(files, "replay.checkpoint_budget=0", KEEP_ALL).summary
+    crash_after(25)
+    for number in range(15):
+        shutil.rmtree(f"u_{number}.bp5")
+    summary = billow.resume("run", inline=True).summary
+    assert summary["training_steps"] == pytest.approx(whole["training_steps"], abs=3)

@@ -234,14 +234,15 @@ def test_an_empty_stream_ends_a_resumed_runs_wait_for_a_writer(run_light, tmp_pa
         first = run_light(inline=True, text=CONFIG.format(contact=path))
     assert first.summary["status"] == "ended", first.explain()
 
-    longer = "limits.steps_after_end=7"
     impatient = "source.stream.open_timeout_s=0.5"
     with pytest.raises(billow.RunFailed, match="no writer within"):
-        billow.resume(first.folder, longer, impatient, inline=True, out=tmp_path / "alone")
+        billow.resume(first.folder, impatient, inline=True, out=tmp_path / "alone")
 
     empty = [sys.executable, "-c", "import billow, sys; billow.Writer(sys.argv[1]).close()"]
     with started(tmp_path, path, command=empty):
-        resumed = billow.resume(first.folder, longer, inline=True)
+        resumed = billow.resume(first.folder, inline=True)
     assert resumed.summary["status"] == "ended"
     assert resumed.summary["frames_seen"] == first.summary["frames_seen"]
-    assert resumed.summary["training_steps"] == first.summary["training_steps"] + 7
+
+    longer = billow.resume(first.folder, "limits.steps_after_end=7", inline=True)
+    assert longer.summary["training_steps"] == first.summary["training_steps"] + 7

@@ -84,8 +84,6 @@ def _continuation(
     if ending_kind(summary) == "validation.patience":
         overrides.append(f"validation.patience={2 * summary['best']['stale']}")
     if summary["status"] == "ended" or (overrides and summary.get("stream_state") == "ended"):
-        if config.source.contact is not None and config.source.stream.engine == "sst":
-            return None  # it would wait for another simulation
         more = _steps_short(summary, config) or steps
         overrides.append(f"limits.steps_after_end={config.limits.steps_after_end + more}")
     return "to train on" if overrides else "to resume", ["--resume", folder, *overrides]

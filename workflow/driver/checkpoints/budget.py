@@ -4,6 +4,8 @@
 
 The weights, the optimizer and the bookkeeping are always written, and count too. Frames get what is
 left, a whole sample at a time. Those that an earlier checkpoint has are linked at no cost.
+
+After the end of the stream, everything is saved. The final checkpoint would write it anyway.
 """
 
 from __future__ import annotations
@@ -75,7 +77,9 @@ class CheckpointBudget:
             with self._adding:
                 self.written_bytes += new_bytes
 
-    def limit(self, rest: ResumeState, state: Mapping[str, Array]) -> ResumeState:
+    def limit(
+        self, rest: ResumeState, state: Mapping[str, Array], *, after_end: bool
+    ) -> ResumeState:
         """Return the resume state of a periodic checkpoint that has a learner's `state`."""
         if self._share is None:
             return rest
@@ -84,6 +88,8 @@ class CheckpointBudget:
             samples = under(prefix, arrays)
             if not ragged.is_ragged(samples):
                 arrays |= {prefix + name: _in_pieces(a) for name, a in samples.items()}
+        if after_end:
+            return replace(rest, arrays=arrays)
         fixed = [*state.values(), *(a for a in arrays.values() if not stored.is_stored(a))]
         allowed = self._share * (self._read_bytes() - self._read_before)
         room_bytes = allowed - self.written_bytes - sum(array.nbytes for array in fixed)

@@ -10,6 +10,9 @@ If the best checkpoint is kept, training waits for each comparison. Replay first
 result, do not depend on timing. For the same reason, a checkpoint that is taken only because time
 has passed is not compared.
 
+A run that trains on after the end of its data takes such a checkpoint at that end, if a kill would
+otherwise cost it samples.
+
 The weights are written first, and kept if the rest fails. When a run ends, they become a checkpoint
 of their own before anything else is awaited; see `workflow.driver.checkpoints.ending`.
 """
@@ -71,7 +74,7 @@ from workflow.state.frame_writer import run_here
 from workflow.training.membership.weight_agreement import DISPUTED, Shortcut
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
-from workflow.types import Array
+from workflow.types import Array, StreamState
 from workflow.utils.prefixes import with_prefixes
 
 log = logging.getLogger(__name__)
@@ -96,6 +99,7 @@ class RunSnapshot(DataSnapshot):
     interim: bool = False  # it lies between two of the regular comparisons
     final: bool = False
     by_time: bool = False  # no checkpoint was due by the number of steps
+    after_end: bool = False  # the stream has ended, and training goes on
     facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     server_bytes: int = 0  # see `_copied_bytes_per_server`
     source: str = ""  # the learner that supplies the weights
@@ -182,6 +186,8 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._writing_step = steps
         self._saved_work = self._work()  # at the last snapshot
         self._save_by = time.monotonic() + UNSAVED_S
+        self._samples_at_end = self._feed.pacing.samples  # of the last snapshot with all data
+        self._has_saved_end = False
         self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
         self.saved_step = steps
         self.storage = Storage(self._folder)
@@ -323,9 +329,29 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _is_time(self) -> bool:
         """Return whether steps or samples have been unsaved for too long."""
-        if time.monotonic() < self._save_by or self._learners.initial_state is None:
+        if self._learners.initial_state is None:
             return False
-        return self._work() != self._saved_work
+        if self._must_save_end():
+            return True
+        return time.monotonic() >= self._save_by and self._work() != self._saved_work
+
+    def _must_save_end(self) -> bool:
+        """Return whether the data has ended, and a kill would cost samples of the steps to come.
+
+        If outputs still wait for replay at that end, it is saved again once they have entered.
+        """
+        has_budget = self._config.replay.checkpoint_budget is not None
+        is_at_risk = has_budget or resume.is_external_live_stream(self._plan)
+        if not (is_at_risk and self._training.steps and self._trains_after_end()):
+            return False
+        if self._feed.pacing.samples == self._samples_at_end:
+            return False
+        return not (self._has_saved_end and self._data.ingest.ready)
+
+    def _trains_after_end(self) -> bool:
+        ingest = self._data.ingest
+        has_ended = ingest.over() and ingest.status.state is StreamState.ENDED
+        return has_ended and self._config.limits.steps_after_end > 0
 
     def _has_enough_steps(self) -> bool:
         steps = self._training.steps
@@ -384,9 +410,13 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             final=final,
             by_time=by_time,
             interim=by_time,
+            after_end=self._trains_after_end(),
             server_bytes=_copied_bytes_per_server(self._data, self._plan),
             facts=describe_data(self._data.ingest),
         )
+        self._has_saved_end = snapshot.after_end
+        if snapshot.after_end and not data.plain["position"]["ahead"]:
+            self._samples_at_end = self._feed.pacing.samples
         others = [name for name in self._learners.in_step() if name != source.name]
         checker = self._learners.members[others[0]] if others and not final else source
         snapshot.check = self._request_check(checker.node, final)  # beside the source's copy
@@ -578,7 +608,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             snapshot = replace(snapshot, replay={})
         arrays = snapshot.arrays(ItemFetcher(executor))
         rest = ResumeState(arrays=arrays, plain=snapshot.plain, on_nodes=on_nodes)
-        return self.budget.limit(rest, state) if is_limited else rest
+        if not is_limited:
+            return rest
+        return self.budget.limit(rest, state, after_end=snapshot.after_end)
 
 
 def _copied_bytes_per_server(data: DataPath, plan: Plan) -> int:

@@ -5,7 +5,8 @@ both cases the iterations that the checkpoint covers are skipped. An external li
 as a new restart generation, and what it sent after the checkpoint is counted as lost. So does a
 file that turns out to have been replaced.
 
-An incomplete checkpoint supplies the weights, and the last complete one the rest. See `catch_up`.
+An incomplete checkpoint supplies the weights, and the last complete one the rest. One whose frames
+were not saved also has its source read again, if that is possible. See `catch_up`.
 For a resume that changes `unroll`, see `curriculum`.
 """
 
@@ -32,7 +33,7 @@ from workflow.config.loader import Config, load_config
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
-from workflow.driver.checkpoints.upgrade import before_any_data, read_upgraded
+from workflow.driver.checkpoints.upgrade import NO_TOTALS, before_any_data, read_upgraded
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
 from workflow.driver.planning.behaviour import Behaviour
@@ -68,6 +69,8 @@ from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.state.source_facts import stored_contract
+from workflow.streams.files.queue import last_written_ns
+from workflow.streams.files.series import is_series, resolve_source
 from workflow.training.protocols import ModelTrainer
 from workflow.training.replay.batch_scheduler import DAMAGED
 from workflow.types import Array, Batch, Key
@@ -114,6 +117,7 @@ class LoadedCheckpoint:
         rest: Replay buffers, ledger, stream position and the other state needed to resume.
         base: The checkpoint that supplied `rest`, if this one is incomplete and has a predecessor.
         unfit_samples: Whether the resumed run has another `unroll` than the samples of `rest`.
+        replaced: The checkpoint's own resume state, if it lacks frames and `rest` replaces it.
     """
 
     path: Path
@@ -123,6 +127,7 @@ class LoadedCheckpoint:
     rest: ResumeState
     base: Path | None = None
     unfit_samples: bool = False
+    replaced: ResumeState | None = None
 
     @property
     def home(self) -> Path:
@@ -132,7 +137,7 @@ class LoadedCheckpoint:
     @property
     def complete(self) -> bool:
         """Whether `rest` is of the same step as the weights."""
-        return INCOMPLETE not in self.facts
+        return INCOMPLETE not in self.facts and self.replaced is None
 
     @property
     def position(self) -> tuple[int, int]:
@@ -316,10 +321,32 @@ def has_unfit_samples(plan: Plan, saved: LoadedCheckpoint) -> bool:
 
 def as_continued(plan: Plan, saved: LoadedCheckpoint) -> LoadedCheckpoint:
     """Return a compatible checkpoint as a plan uses it."""
-    if not has_unfit_samples(plan, saved):
+    if has_unfit_samples(plan, saved):
+        facts = curriculum.with_new_patience(saved.facts)
+        return dataclasses.replace(saved, facts=facts, unfit_samples=True)
+    lacks_frames = _count_lost(stored.pieces_in(saved.rest.arrays.values()), unsaved=True)
+    if not (lacks_frames and _can_read_again(plan, saved)):
         return saved
-    facts = curriculum.with_new_patience(saved.facts)
-    return dataclasses.replace(saved, facts=facts, unfit_samples=True)
+    totals = {name: saved.rest.plain[name] for name in NO_TOTALS}
+    start = {**before_any_data(plan.config.source.name).plain, **totals}
+    return dataclasses.replace(saved, rest=ResumeState(plain=start), base=None, replaced=saved.rest)
+
+
+def _can_read_again(plan: Plan, saved: LoadedCheckpoint) -> bool:
+    """Return whether the source still begins with the outputs that a checkpoint covers.
+
+    The members of an ensemble that have finished are computed only once.
+    """
+    source = plan.config.source
+    if is_external_live_stream(plan) or saved.position[0] > 1:
+        return False
+    if source.ensemble is not None:
+        return bool(source.ensemble.files)
+    if source.contact is None:
+        return True
+    files = resolve_source(Path(source.contact), source.stream.engine)
+    saved_ns = (saved.path / "weights.safetensors").stat().st_mtime_ns
+    return is_series(files) or last_written_ns(files, source.stream.engine) <= saved_ns
 
 
 def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
@@ -448,8 +475,9 @@ def restore_learners(
     data: DataPath, training: ModelTrainer, plan: Plan, saved: LoadedCheckpoint
 ) -> None:
     """Load the state of the learners and reducers, after `restore_data`."""
-    if saved.complete:
-        training.reducers.load_state(partial(arrays_with_prefix, saved))
+    if INCOMPLETE not in saved.facts:
+        own = dataclasses.replace(saved, rest=saved.replaced or saved.rest)
+        training.reducers.load_state(partial(arrays_with_prefix, own))
     elif is_external_live_stream(plan) or saved.unfit_samples:
         data.feed.statistics.start_from(saved.moments)
     training.learners.go_on(saved.facts["step"], data.driver.executor.keep(saved.state))
@@ -548,7 +576,7 @@ def _discard_damaged(data: DataPath, saved: LoadedCheckpoint, *, shards: int) ->
         log.warning("%s: %s. Their samples are lost.", where, why)
         data.driver.journal.write("checkpoint/damaged", value=damaged, why=why)
     if not any(all(piece.source.exists() for piece in own) for own in samples):
-        data.feed.cancel_due_steps()
+        data.feed.postpone_due_steps()
     data.feed.discard_damaged(DAMAGED if damaged else UNSAVED)
     return damaged
 

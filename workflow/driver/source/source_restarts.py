@@ -48,6 +48,8 @@ class SourceSupervisor:
     Attributes:
         reconnections: The number of generations after the first that were reached.
         file_was_replaced: Whether a resumed run has found another file than it had read.
+        needs_no_writer: Whether a resumed run only has to finish its work on a live stream that has
+            ended. It still connects to a writer that appears meanwhile.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class SourceSupervisor:
         self._journal = journal
         self.reconnections = 0
         self.file_was_replaced = False
+        self.needs_no_writer = False
         self._job = JobContext.of_this_process()
         self._old_until = self._end_of_old_output()
         self._timeout_s = config.source.stream.open_timeout_s  # for connecting
@@ -90,6 +93,22 @@ class SourceSupervisor:
         source = self._config.source
         self._begin_generation(max(source.stream.open_timeout_s, source.idle_s or 0.0))
 
+    def note_resume(self) -> None:
+        """Decide whether the run waits for a new writer, once its checkpoint is loaded."""
+        if self._config.source.contact is None or not self.source.live:
+            return
+        pacing = self._training.feed.pacing
+        is_complete = False
+        for _, event in events_reversed(self._journal.path, ["stream/state", "run/end"]):
+            if event["event"] == "run/end":
+                is_complete |= event["value"] == "ended" and not event.get("signal")
+                continue
+            has_steps = pacing.owed > self._training.steps
+            has_steps |= pacing.after_end < self._config.limits.steps_after_end
+            has_ended = StreamState(event["value"]) is StreamState.ENDED
+            self.needs_no_writer = has_ended and (has_steps or not is_complete)
+            return
+
     def produce(self) -> None:
         """Step an inline producer. Its compile and compute time is not spent waiting for it."""
         began = time.monotonic()
@@ -102,6 +121,7 @@ class SourceSupervisor:
         ingest.status.producer_state = self.source.final_state()
         if ingest.opened():
             self._deadline = time.monotonic() + self._timeout_s  # for replacement readers
+            self.needs_no_writer = False
         elif not ingest.over():
             self._find_contact()
         self._check_handshake()
@@ -191,8 +211,14 @@ class SourceSupervisor:
         if contact is not None and contact != ingest.contact:
             self._use_contact(contact)
         untried = ingest.contact is not None and not ingest.refusal
-        if not is_overdue or untried or ingest.opening():
+        if untried or ingest.opening():
             return  # the coordinator has its own timeout for readers that are slow to start
+        is_done = is_overdue or self._training.idle()
+        if self.needs_no_writer and is_done and not self._job_simulation_lives():
+            ingest.give_up(StreamState.ENDED)
+            return
+        if not is_overdue:
+            return
         why = ingest.refusal or self._no_contact_reason
         if exit_code is not None:
             self._end_with_simulation(exit_code, why)

@@ -77,6 +77,7 @@ class BatchScheduler:
         losses: Those that the shards have yet to get, by step and micro-batch.
         resting: So many shards, in turn, draw nothing for a step, because learners are missing.
         keeps_untrained: Whether `untrained` will be called.
+        awaits_samples: Whether replay has lost all of its samples, so that due steps must wait.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class BatchScheduler:
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self.resting = 0
         self.keeps_untrained = False
+        self.awaits_samples = False
         self._snapshot: ReplaySnapshot | None = None
         self._prepared: deque[PreparedStep] = deque()
         # The newest outputs, each with the first step that can train on it.
@@ -195,15 +197,14 @@ class BatchScheduler:
             ready = deque()
         due: list[PreparedStep] = []
         while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
-            step_owed = self.pacing.owed > self._batches_made
-            if step_owed or (not ready and self._optional_step()):
+            if self._is_step_due() or (not ready and self._optional_step()):
                 due.append(self._new_step())
                 self._prepared.append(due[-1])
                 self._batches_made += 1
             elif ready and self._batches_made < self._last_step:
                 self._draw(due)
                 due = []
-                self._insert(ready)
+                self._insert(ready, until=self._is_step_due)
             else:
                 break
         self._draw(due)
@@ -216,9 +217,17 @@ class BatchScheduler:
             self._keep_budget(ready)
             self._requests.flush()
 
+    def insert_all(self, ready: deque[InFlightIteration]) -> None:
+        """Insert iterations ahead of the steps that are due before them, which stay due."""
+        self._insert(ready, until=lambda: False)
+        self._requests.flush()
+
+    def _is_step_due(self) -> bool:
+        return self.pacing.owed > self._batches_made and not self.awaits_samples
+
     def _keep_budget(self, ready: deque[InFlightIteration]) -> None:
         if not self.pacing.holds(len(ready)):
-            self._insert(ready)
+            self._insert(ready, until=self._is_step_due)
 
     def _new_step(self) -> PreparedStep:
         first = self._batches_made * self.resting
@@ -251,7 +260,8 @@ class BatchScheduler:
 
     def _optional_step(self) -> bool:
         """Grant an extra step only into a short queue, since a new sample has to wait for it."""
-        return len(self._prepared) < OPTIONAL_QUEUE * self._prepare and self.pacing.go_on()
+        has_room = len(self._prepared) < OPTIONAL_QUEUE * self._prepare
+        return has_room and not self.awaits_samples and self.pacing.go_on()
 
     def _draw(self, due: Sequence[PreparedStep]) -> None:
         if not due:
@@ -271,10 +281,10 @@ class BatchScheduler:
         period = self._period() if in_order else None
         self._requests.unsent.append(Draw(due, losses, period))
 
-    def _insert(self, ready: deque[InFlightIteration]) -> None:
-        """Insert iterations, oldest first, until a batch is due."""
+    def _insert(self, ready: deque[InFlightIteration], *, until: Callable[[], bool]) -> None:
+        """Insert iterations, oldest first."""
         insertion = Insertion()
-        while ready and self.pacing.owed <= self._batches_made:
+        while ready and not until():
             iteration = ready.popleft()
             self._note_pace(iteration, waiting=len(ready))
             if self._snapshot is not None:
@@ -328,6 +338,8 @@ class BatchScheduler:
         self._after_snapshot(partial(self._on_insert, fingerprints))
         shards = [iteration.shards[box] for box in boxes_in(tables)]
         self.pacing.insert(shards)
+        if shards:
+            self.awaits_samples = False
         event = {"value": len(shards), "step": iteration.number, "time_s": iteration.time_s}
         self._after_snapshot(partial(self._journal.write, "sample/insert", **event))
         return shards
@@ -362,8 +374,8 @@ class BatchScheduler:
         return self._prepared[0].step if self._prepared else self._batches_made
 
     def idle(self) -> bool:
-        """Return whether every step that is due has been drawn and taken."""
-        return not self._prepared and self._batches_made >= self.pacing.owed
+        """Return whether every step that is due has been drawn and taken, or cannot be."""
+        return not (self._prepared or self._is_step_due())
 
     def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
         """Enter in the ledger that a step has trained on these of its micro-batches."""
@@ -416,22 +428,22 @@ class BatchScheduler:
                 by_shard = self.losses.setdefault(prepared.step, {})
                 by_shard.setdefault(part, []).append((samples, loss))
 
-    def skip_to(self, step: int) -> None:
-        """Continue with a later step, without reducing the steps that the samples call for."""
+    def skip_to(self, step: int, *, planned: int = 0) -> None:
+        """Continue with a later step. Those in between are extra, except up to step `planned`."""
         self.release_snapshot()
-        self.pacing.extra += step - self.next_step
+        self.pacing.extra += step - max(self.next_step, min(planned, step))
         self._prepared.clear()
         self._unused += 1
         self.losses.clear()
         self._batches_made = self._batches_before = step
 
-    def cancel_due_steps(self) -> None:
+    def postpone_due_steps(self) -> None:
         """Take no step until new samples arrive, because replay is empty."""
         self.release_snapshot()
         self._batches_made = self._batches_before = self.next_step
         self._prepared.clear()
         self._unused += 1
-        self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
+        self.awaits_samples = True
 
     # ------------------------------------------------------------ failures
 
@@ -570,6 +582,7 @@ class BatchScheduler:
         return {
             "pacing": self.pacing.state(),
             "made": self._batches_made,
+            "awaits_samples": self.awaits_samples,
             "rewound": self.rewound,
             "repeats_until": self._repeats_until,
             "prepared": [_describe(one) for one in self._prepared if one.step >= since],
@@ -603,6 +616,7 @@ class BatchScheduler:
             )
         self._batches_made = self._batches_before = state["made"]
         self._repeats_until = state["repeats_until"]
+        self.awaits_samples = state.get("awaits_samples", False)
         self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
         for saved in state["prepared"]:
             prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
