@@ -12,6 +12,7 @@ import pytest
 
 import billow
 from workflow.cli.app import main
+from workflow.driver.checkpoints.resume import find, prepare_folder
 from workflow.errors import CheckpointError
 from workflow.state.journal import Journal
 
@@ -109,6 +110,11 @@ def test_the_tables_of_a_report_have_no_credential(here):
     assert main(["report", "run", "--csv", "tables"]) == 0
     assert Path("tables/ensemble.member.csv").read_text().count("***") == 2
     assert SECRET.encode() not in content(Path("tables")) + content(Path("run/report.html"))
+
+
+def test_a_copy_of_a_private_run_is_private_from_the_start(here):
+    prepare_folder(find(here / "run"), here / "copy")
+    assert stat.S_IMODE((here / "copy").stat().st_mode) == 0o700
 
 
 def test_an_export_without_its_credential_predicts_like_the_run(here):

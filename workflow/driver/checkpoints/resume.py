@@ -75,6 +75,7 @@ from workflow.training.protocols import ModelTrainer
 from workflow.training.replay.batch_scheduler import DAMAGED
 from workflow.types import Array, Batch, Key
 from workflow.utils.commands import billow_command
+from workflow.utils.credentials import protect_credentials
 from workflow.utils.prefixes import under, with_prefixes
 
 log = logging.getLogger(__name__)
@@ -219,6 +220,7 @@ def _check_loses_no_result(saved: LoadedCheckpoint) -> None:
 
 def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
     """Copy a checkpoint and its run's journal to a new run folder, which then continues it."""
+    protect_credentials(folder, saved.facts)
     for journal in (saved.home / "journal").glob("*.jsonl"):
         if not journal.name.startswith("recorder-"):
             shutil.copy(journal, folder / "journal")
