@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from workflow.cli.command_groups import AddCommand
-from workflow.config.loader import read_config
+from workflow.config.loader import read_run_config
 from workflow.config.source import SecondaryStreamConfig
 from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import plan
@@ -50,13 +50,13 @@ def run(options: argparse.Namespace) -> int:
     """Return 0 if the weights and assignments match the journal, otherwise 3."""
     folder, step = options.folder.resolve(), options.step
     past = read_step_log(folder)
-    if past.updates and read_config(folder / "config.yaml").learners.stages:
+    if past.updates and read_run_config(folder).learners.stages:
         raise ConfigError("A run with learners.stages logs no weight digests to compare with.")
     last = max(past.digests, default=None)
     if last is None or step > last or step not in past.updates:
         known = "none" if last is None else f"{min(past.updates, default=last)} to {last}"
         raise ConfigError(f"Step {step} is not in the journal of {folder} (logged steps: {known}).")
-    config = read_config(folder / "config.yaml")
+    config = read_run_config(folder)
     saved = None if config.learners.attacks else checkpoint_before(folder, step)  # stateful attacks
     until = min(s for s in past.digests if s >= step)  # a block's digest covers all its steps
     again = replay(folder, until, past, saved)
@@ -114,10 +114,10 @@ def replay(
     from workflow.driver.run import Run
 
     overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false", *settings]
-    config = read_config(folder / "config.yaml")
+    config = read_run_config(folder)
     if config.source.contact is not None and config.source.stream.engine == "sst":
         overrides += recording_overrides(folder, config.source.secondary_streams)
-    built = plan(read_config(folder / "config.yaml", overrides))
+    built = plan(read_run_config(folder, overrides))
     for path in list_checkpoints(folder)[:1] if saved is None else ():
         with suppress(CheckpointError):
             built = replace(resume.as_begun(built, read_metadata(path)), contract=None)

@@ -26,7 +26,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, Ti
 from rich.table import Table
 
 from workflow import streams
-from workflow.config.loader import Config, dump_config
+from workflow.config.loader import Config, dump_given
 from workflow.errors import BillowError, ConfigError
 from workflow.process.signals import exit_on_signal, stop_requests
 from workflow.protocols import Producer, StreamWriter
@@ -143,7 +143,7 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
         recorded = where.energies.parent / "config.yaml"
         recorded.touch()
         protect_credentials(recorded, config.model_dump(mode="json"))
-        recorded.write_text(dump_config(config), encoding="utf-8")
+        recorded.write_text(dump_given(config), encoding="utf-8")
     screen = SimulationDisplay(config.name, getattr(producer, "outputs", None), plain=plain)
     began = time.monotonic()
     try:

@@ -16,6 +16,7 @@ from typing import Annotated, Any
 from pydantic import Field, ValidationError, model_validator
 
 from workflow.aliases import canonical_specs, other_spellings
+from workflow.config import filled_in
 from workflow.config.aliases import Spellings
 from workflow.config.examples import example_names
 from workflow.config.key_hints import key_hint
@@ -206,8 +207,16 @@ def load_config(
     return draft.finish(overrides)
 
 
-def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
-    """Load a YAML file and apply `key=value` overrides; see `load_config`."""
+def read_run_config(folder: Path, overrides: Sequence[str] = ()) -> Config:
+    """Load a run's config with the values that the run has derived, as to continue it."""
+    return read_config(folder / "config.yaml", overrides, derived=True)
+
+
+def read_config(path: Path, overrides: Sequence[str] = (), *, derived: bool = False) -> Config:
+    """Load a YAML file and apply `key=value` overrides; see `load_config`.
+
+    Only with `derived` does it keep what an earlier run has filled in.
+    """
     if not os.path.exists(path):
         path = Path(os.path.expanduser(os.path.expandvars(path)))
     _refuse_other_file(path)
@@ -215,6 +224,8 @@ def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
         command = f"{billow_command('init', '--example', path.stem)} > {path.stem}.yaml"
         raise ConfigError(f"{path} does not exist. To get the example of that name: {command}")
     values, lines = parse(read_text(path), str(path))
+    if derived:
+        values.pop(filled_in.KEY, None)
     draft = _Draft(values, str(path), lines)
     if path.name == "config.yaml" and path.with_name("manifest.json").exists():  # a run folder
         draft.keep_paths()
@@ -240,29 +251,35 @@ def _refuse_other_file(path: Path) -> None:
         )
 
 
-def dump_config(config: Config) -> str:
+def dump_config(config: Config, given: Config | None = None) -> str:
     """Return a run folder's config.yaml: the keys with their defaults, and absolute source paths.
 
-    It omits the defaults that adapt to the machine.
+    It omits the defaults that adapt to the machine. If `config` was derived from a `given` one,
+    the file also says how to get that back.
     """
     omitted = LearnersConfig.ADAPTIVE - config.learners.model_fields_set
-    return _dump_values(config.model_dump(mode="json", exclude={"learners": omitted}))
+    values = _stored_values(config, exclude={"learners": omitted})
+    if given is None:
+        return dump_yaml(values)
+    section = filled_in.describe(given, _stored_values(given), values)
+    return dump_yaml(values) + filled_in.COMMENT + dump_yaml({filled_in.KEY: section})
 
 
 def dump_given(config: Config) -> str:
-    """Return the keys that were set, for a config that another process has yet to plan.
+    """Return the keys that were set, for a config that has yet to be planned.
 
     A default that is written out counts as the user's choice. The plan could then not replace it
     with that of the transforms, such as their normaliser.
     """
-    return _dump_values(config.model_dump(mode="json", exclude_unset=True))
+    return dump_yaml(_stored_values(config, exclude_unset=True))
 
 
-def _dump_values(values: dict[str, Any]) -> str:
+def _stored_values(config: Config, **options: Any) -> dict[str, Any]:
+    values = config.model_dump(mode="json", **options)
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
             field.set(str(Path(field.value).absolute()))
-    return dump_yaml(canonical_specs(values))
+    return dict(canonical_specs(values))
 
 
 def parse(text: str, source: str) -> tuple[dict[str, Any], dict[str, int]]:
@@ -302,6 +319,8 @@ class _Draft:
         self._resolved: set[str] = set()
         try:
             self.values: dict[str, Any] = self._spellings.translate(plain_copy(values))
+            if filled_in.KEY in self.values:
+                filled_in.undo(self.values, self.values.pop(filled_in.KEY), Config)
         except ConfigError as e:
             raise ConfigError(f"{source}: {e}") from None
 

@@ -31,7 +31,9 @@ or use a [PyTorch name](pytorch.md) such as `epochs`, the error names the right 
 
 Each run saves its config as `config.yaml` in its folder, so you can copy it for the next
 experiment. The defaults are filled in, except for `learners.count` and `learners.checkpoint_every`,
-which adapt to the machine unless you set them.
+which adapt to the machine unless you set them. So are the values that the run has derived, such as
+those of `auto`. The last section, `filled_in`, lists them. A new run derives them again, unless you
+have edited them or deleted that section. A resume keeps them.
 
 ## Syntax
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
@@ -249,15 +250,15 @@ class SourceConfig(ConfigSection):
         3, description="Maximum number of restarts of the simulation."
     )
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _of_a_contact(cls, given: Any) -> Any:
+    def _of_a_contact(cls, given: Any, validate: Callable[[Any], SourceConfig]) -> SourceConfig:
         """For a contact, infer the engine from the path and drop the backpressure keys."""
         if not isinstance(given, dict) or not isinstance(given.get("contact"), str):
-            return given
+            return validate(given)
         stream = given.get("stream") or {}
         if not isinstance(stream, dict):
-            return given
+            return validate(given)
         idle = [key for key in QUEUE_KEYS if key in stream]
         if idle and given.get("producer") is None:
             log.warning(
@@ -266,7 +267,11 @@ class SourceConfig(ConfigSection):
             )
         engine = stream.get("engine") or _infer_engine(given["contact"], given.get("follow"))
         left = {key: value for key, value in stream.items() if key not in idle}
-        return {**given, "stream": {"engine": engine, "lost_timeout_s": CONTACT_TIMEOUT_S, **left}}
+        defaults = {"engine": engine, "lost_timeout_s": CONTACT_TIMEOUT_S}
+        source = validate({**given, "stream": defaults | left})
+        # A copy of the keys that were set must infer them again, as its contact may be another.
+        source.stream.model_fields_set.intersection_update(left)
+        return source
 
     @property
     def tile_count(self) -> int:

@@ -33,6 +33,7 @@ from multiprocessing import AuthenticationError
 from pathlib import Path
 from typing import Any
 
+from workflow.config.loader import read_run_config
 from workflow.dataset.exchange import LossReport
 from workflow.dataset.run import DatasetRun
 from workflow.dataset.shared_reply import SharedReply
@@ -261,7 +262,7 @@ def main() -> None:
     logging.basicConfig(level=logging.WARNING, format="billow.dataset: %(message)s")
     listening = socket.socket(fileno=options.socket)
     listening.set_inheritable(False)
-    plan = load_plan(options.folder / "config.yaml")
+    plan = load_plan(read_run_config(options.folder))
     BatchServer(plan, options.folder, sys.stdin.buffer.read(), ray=options.ray).serve(listening)
 
 

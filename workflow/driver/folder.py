@@ -83,7 +83,7 @@ def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) 
     values = plan.config.model_dump(mode="json")
     protect_credentials(folder, [values, command])
     with replacing(folder / "config.yaml") as new:
-        new.write_text(dump_config(plan.config))
+        new.write_text(dump_config(plan.config, plan.given))
     copy_code(values, folder)
     plug_ins = {
         "producer": plan.producer,

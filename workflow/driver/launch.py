@@ -7,11 +7,12 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from workflow.aliases.stored_text import keep_stored_text
-from workflow.config.loader import Config, load_config
+from workflow.config.loader import Config, load_config, read_run_config
 from workflow.config.member_hosting import actors_compute
 from workflow.driver.checkpoints import continuation, curriculum
 from workflow.driver.checkpoints.resume import (
@@ -67,17 +68,18 @@ def _planned(
         stack.callback(forget_changeable)
         take_warnings()  # those of streams that this process has read before
         warn_once.cache_clear()
-        loaded = load_config(config, *overrides)
+        given = load_config(config, *overrides)
+        loaded = given if saved is None else read_run_config(saved.home, overrides)
         stack.enter_context(announcing_start(loaded, inline=inline))
         if not inline:
             stack.enter_context(fork_server.for_learners(loaded))
         if saved is not None:
             keep_stored_text([loaded.learners.model, loaded.transforms.chain], saved.facts["kept"])
         if saved is not None and any("unroll" in override for override in overrides):
-            loaded = curriculum.with_adapted_validation(loaded, load_config(config))
+            loaded = curriculum.with_adapted_validation(loaded, read_run_config(saved.home))
         if continued is not None:
             loaded = with_earlier_threads(with_earlier_length(loaded, continued), continued)
-        built = _plan_of(loaded, config)
+        built = replace(_plan_of(loaded, config), given=given)
         check_loggers(built.config)
         has_readers = not (inline or actors_compute(loaded.source, inline=False))
         with fork_server.for_readers(loaded) if has_readers else nullcontext():  # while Ray starts

@@ -14,7 +14,7 @@ from workflow import plugins
 from workflow.abilities.model_abilities import network_seed
 from workflow.abilities.transform_abilities import augments, supports
 from workflow.aliases.stored_text import keep_stored_text
-from workflow.config.loader import Config, read_config
+from workflow.config.loader import Config, read_run_config
 from workflow.contract import DataContract
 from workflow.contract.extremes import Extremes
 from workflow.driver.planning.adapters import build_chain
@@ -178,7 +178,7 @@ def find_trained_run(path: Path, chosen: Path | None = None) -> TrainedRun:
             "in their run folder, or copy config.yaml with them."
         )
     facts = read_metadata(checkpoint)
-    loaded = read_config(config, layout_overrides(facts))
+    loaded = read_run_config(config.parent, layout_overrides(facts))
     keep_stored_text([loaded.learners.model, loaded.transforms.chain], facts.get("kept"))
     newest = None
     if best_or_all(path) != path:

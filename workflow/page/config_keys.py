@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
+from workflow.config import filled_in
 from workflow.config.aliases import join, with_current_keys
 from workflow.config.schema import LearnersConfig
 from workflow.config.yaml import load_yaml, read_text
@@ -72,6 +73,7 @@ def _parse(text: str) -> tuple[tuple[str, str], ...]:
     values, _ = load_yaml(text, "config.yaml")
     if not isinstance(values, dict):
         raise ConfigError("config.yaml has no keys.")
+    values.pop(filled_in.KEY, None)
     return tuple(_flatten(hide_credentials(with_current_keys(values)), ""))
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from workflow.config.loader import Config, read_config
+from workflow.config.loader import Config, read_run_config
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.errors import ConfigError, DataError
 from workflow.loggers.progress import tracked_runs
@@ -36,7 +36,7 @@ def next_commands(summary: Mapping[str, Any], folder: Path) -> Iterator[tuple[st
         if not (file := folder / f"model-{steps}.safetensors").exists():
             yield "to export", billow_command("export", folder, "--out", file)
     with suppress(ConfigError, OSError, ValueError):  # the folder is damaged
-        config = read_config(folder / "config.yaml")
+        config = read_run_config(folder)
         inline = json.loads((folder / "manifest.json").read_text()).get("inline")
         if found := _continuation(summary, folder, config):
             purpose, arguments = found
@@ -48,7 +48,7 @@ def unreached_limit(summary: Mapping[str, Any], folder: Path) -> str:
     if summary["status"] != "ended":
         return ""
     with suppress(ConfigError):  # the folder is damaged
-        config = read_config(folder / "config.yaml")
+        config = read_run_config(folder)
         if missing := _steps_short(summary, config):
             return (
                 f"\nlimits.max_steps={config.limits.max_steps} is only an upper limit; to reach "

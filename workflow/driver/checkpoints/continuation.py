@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from workflow.config.loader import Config, dump_config, load_config, parse
+from workflow.config.loader import Config, dump_config, parse, read_run_config
 from workflow.driver.checkpoints import resume
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
@@ -57,7 +57,7 @@ def finished_summary(
     summary = read_summary(folder)
     if summary is None or summary.get("status") == "failed" or summary.get("divergence"):
         return None
-    before = load_config(folder / "config.yaml")
+    before = read_run_config(folder)
     if _settings_of_work(before) != _settings_of_work(config):
         return None
     if summary.get("status") == "ended":

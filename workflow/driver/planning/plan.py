@@ -101,6 +101,7 @@ class Plan:
     """The components of a run. Plug-ins are picklable, so actors can be built remotely."""
 
     config: Config
+    given: Config  # as the user wrote it, without the values that were derived
     producer: Producer | None  # None for a contact or a command; member 0 of an ensemble
     chain: tuple[Transform, ...]
     assignment: Assignment
@@ -283,6 +284,7 @@ def plan(config: Config) -> Plan:
 
 
 def _plan(config: Config) -> Plan:
+    given = config
     if config.diagnosis.model is not None:
         load_classifier(config.diagnosis.model)
     source = config.source
@@ -341,6 +343,7 @@ def _plan(config: Config) -> Plan:
     redundancy = _redundancy(config)
     built = Plan(
         config=config,
+        given=given,
         producer=producer,
         chain=chain,
         assignment=assignment,

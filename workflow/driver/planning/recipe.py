@@ -10,7 +10,7 @@ from typing import Any
 from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import TakesOwnOutput, supports
-from workflow.config.loader import Config, load_config
+from workflow.config.loader import Config, read_run_config
 from workflow.driver.planning.load import busy_cores
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
@@ -48,7 +48,7 @@ def with_earlier_threads(config: Config, folder: Path) -> Config:
     """Give `auto` the threads that it has in the run of a folder, if there is one."""
     if config.learners.threads != AUTO or not list_checkpoints(folder):
         return config
-    return _with_thread_count(config, load_config(folder / "config.yaml").learners.thread_count)
+    return _with_thread_count(config, read_run_config(folder).learners.thread_count)
 
 
 def _with_thread_count(config: Config, threads: int) -> Config:

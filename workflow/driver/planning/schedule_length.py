@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.config.loader import Config, load_config
+from workflow.config.loader import Config, read_run_config
 from workflow.config.section import PlugIn
 from workflow.driver.planning.run_length import RunLength
 from workflow.errors import ConfigError
@@ -51,7 +51,7 @@ def with_earlier_length(config: Config, folder: Path) -> Config:
     """Give an `auto` schedule the length that it has in the run of a folder, if there is one."""
     if config.learners.schedule is None or not list_checkpoints(folder):
         return config
-    steps = declared_length(load_config(folder / "config.yaml").learners.schedule, LENGTHS)
+    steps = declared_length(read_run_config(folder).learners.schedule, LENGTHS)
     return _with_steps(config, lambda: steps) if steps else config
 
 

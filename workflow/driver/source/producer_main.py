@@ -23,7 +23,7 @@ from types import FrameType
 from workflow import streams
 from workflow.abilities.source_abilities import HasRanks, close_iterations
 from workflow.abilities.transform_abilities import supports
-from workflow.config.loader import Config, read_config
+from workflow.config.loader import Config, read_run_config
 from workflow.ensemble.history import write_published
 from workflow.ensemble.members import single_producer
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
@@ -67,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _produce(options: argparse.Namespace, journal: Journal) -> int:
-    config = read_config(options.folder / "config.yaml")
+    config = read_run_config(options.folder)
     if config.source.ensemble is not None:
         return _merge(config, options, journal)
     producer = single_producer(config)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from workflow import streams
-from workflow.config.loader import read_config
+from workflow.config.loader import read_run_config
 from workflow.errors import BillowError
 from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import exit_on_signal, stop_requests
@@ -61,7 +61,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _record(options: argparse.Namespace, journal: Journal) -> None:
-    source = read_config(options.folder / "config.yaml").source
+    source = read_run_config(options.folder).source
     stream = source.stream
     secondary = source.secondary_streams.get(options.secondary)
     parameters = stream.parameters
