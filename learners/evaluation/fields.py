@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -37,6 +37,7 @@ from workflow.scoring.rollouts import RolloutEvaluator
 from workflow.scoring.scores import verdict
 from workflow.types import Array
 from workflow.utils.csv_cells import write_table
+from workflow.utils.tracebacks import describe_error
 from workflow.windows.rollout import latest_frame, masked_like
 from workflow.windows.steps import INPUT, POSITIONS
 
@@ -75,7 +76,7 @@ class SamplePredictor:
 
     def predict_batch(self, samples: Sequence[Arrays]) -> Array:
         batch = {name: _stacked([arrays[name] for arrays in samples]) for name in self._inputs}
-        with self._surrogate.seeded(int(self._rng.integers(2**62))):
+        with self._surrogate.seeded(int(self._rng.integers(2**62))), _naming_shapes(batch):
             outputs = self._surrogate.results("predict", batch)
         return np.asarray(outputs[self._target])
 
@@ -89,6 +90,18 @@ class SamplePredictor:
     def _draws_differ(self, arrays: Arrays) -> bool:
         draws = np.stack([self(arrays) for _ in range(TRIAL_DRAWS)])
         return draws_differ(draws, arrays[self._target])
+
+
+@contextmanager
+def _naming_shapes(batch: Arrays) -> Iterator[None]:
+    """Raise DataError if the network refuses a batch, as one for another grid does."""
+    try:
+        yield
+    except (RuntimeError, AssertionError, IndexError) as e:
+        shapes = {name: array.shape[1:] for name, array in batch.items()}
+        raise DataError(
+            f"The model fails on samples of the shapes {shapes}: {describe_error(e)}"
+        ) from e
 
 
 def _corner(arrays: Arrays, target: str) -> Arrays | None:
@@ -123,7 +136,8 @@ class MeanLosses:
 
     def _has_other_shape(self, arrays: Arrays) -> bool:
         inputs = {name: arrays[name][None] for name in self._needs if name != self._target}
-        output = self._surrogate.predict_normalised(inputs)[self._target]
+        with _naming_shapes(inputs):
+            output = self._surrogate.predict_normalised(inputs)[self._target]
         return tuple(output.shape[1:]) != arrays[self._target].shape
 
     def add(self, arrays: Arrays) -> None:

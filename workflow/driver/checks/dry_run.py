@@ -19,11 +19,13 @@ from workflow import plugins, streams
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import wants_context
+from workflow.abilities.patches import RIM
 from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
 from workflow.abilities.transform_abilities import supports
 from workflow.arrays import stored
 from workflow.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
+from workflow.driver.checks.whole_grid import trial_step
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
@@ -39,6 +41,7 @@ from workflow.protocols import SELF_CHECK, Producer
 from workflow.state.checkpoint import inference_weights
 from workflow.streams.generator import is_generator
 from workflow.training.validation import fixed_set
+from workflow.training.validation.scoring import Normalisation
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
@@ -88,11 +91,28 @@ def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
         return f"dry run skipped: {obstacle}."
     scope = "" if obstacle else "transforms, "
     note = f" with random values, because {obstacle}" if obstacle else ""
-    shapes = ", ".join(f"{name} {a.shape}" for name, a in without_context(sample.arrays).items())
     with _hidden_gpus():
-        batch = _train(plan, sample, sizes)
+        learner, batch = _train(plan, sample, sizes)
         split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""
-    return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}.{split}"
+        tried = _shapes(sample.arrays)
+        if plan.cuts_domain:
+            tried = _shapes({name: a[0] for name, a in batch.arrays.items() if name != RIM})
+            tried += f"; a prediction on {_predict_whole_grid(plan, learner, sample)} cells"
+    return f"dry run passed: {scope}gradient, step and validation on {tried}{note}.{split}"
+
+
+def _shapes(arrays: Mapping[str, Array]) -> str:
+    return ", ".join(f"{name} {array.shape}" for name, array in without_context(arrays).items())
+
+
+def _predict_whole_grid(plan: Plan, learner: Any, sample: Sample) -> tuple[int, ...]:
+    """Return the grid on which a model of patches has passed."""
+    windows = chains.time_windows(plan.chain)
+    step, grid = trial_step(sample.arrays, windows.history if windows else 0)
+    with _stage(f"the prediction of {grid} cells, which a model of patches must accept"):
+        normalisation = Normalisation(plan.normaliser, _moments(plan, sample))
+        learner.predict(normalisation.gather([step], history=0))
+    return grid
 
 
 def find_sample(plan: Plan, sizes: Sizes) -> tuple[Sample | None, str]:
@@ -104,7 +124,7 @@ def find_sample(plan: Plan, sizes: Sizes) -> tuple[Sample | None, str]:
 
 def step_on_gpu(plan: Plan, sample: Sample) -> str:
     """Train on a whole micro-batch of copies of a sample, with this process's GPU."""
-    batch = _train(plan, sample, Sizes(), on_gpu=True)
+    _, batch = _train(plan, sample, Sizes(), on_gpu=True)
     return f"gradient, step and validation with a batch of {len(batch.sample_keys)}"
 
 
@@ -263,17 +283,21 @@ def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
                     return
 
 
+def _moments(plan: Plan, sample: Sample) -> Mapping[str, Array]:
+    normaliser = plan.normaliser
+    if normaliser is None:
+        return {}
+    return normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
+
+
 def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
     arrays = {name: stored.stack([array] * count) for name, array in sample.arrays.items()}
     if chains.is_ragged(plan.chain):
         arrays = ragged.join([sample.arrays] * count)
-    normaliser = plan.normaliser
-    moments: Mapping[str, Array] = {}
     with _stage("the normaliser"):
-        if normaliser is not None:
-            moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
+        moments = _moments(plan, sample)
         if plan.sampler is None:
-            return RawSamples(arrays, normaliser, moments).gather()
+            return RawSamples(arrays, plan.normaliser, moments).gather()
     with _stage("the sampling of a batch"):
         sampler = copy.deepcopy(plan.sampler)  # its caches must not travel with the plan
         return sampler(arrays, moments, np.random.default_rng(plan.config.seed))
@@ -318,7 +342,7 @@ def _passes(plan: Plan) -> tuple[int, int]:
     return math.floor(share), math.ceil(share)
 
 
-def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) -> Batch:
+def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) -> tuple[Any, Batch]:
     batch_size = plan.config.replay.batch_size
     count = batch_size if on_gpu else min(BATCH_SIZE, batch_size)
     arrays = _normalised(plan, sample, count)
@@ -367,4 +391,4 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes, *, on_gpu: bool = False) ->
         sizes.sampled_bytes = sum(array.nbytes for array in arrays.values()) // count
     sizes.gradient_bytes = values.nbytes
     sizes.state_bytes = sum(array.nbytes for array in state.values())
-    return batch
+    return learner, batch
