@@ -51,7 +51,7 @@ from learners.supervision.stored_cells import (
 )
 from learners.supervision.tiles import in_tiles
 from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
-from workflow.abilities.network_traits import NetworkTraits, declared_by, has_stencil, traits_of
+from workflow.abilities.network_traits import NetworkFacts, NetworkTraits, declared_by
 from workflow.abilities.patches import RIM
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
@@ -253,22 +253,26 @@ class Supervised:
 
     def traits(self) -> NetworkTraits:
         """Return those of the network as it is constructed."""
-        return self._constructed[0]
+        return self._facts.traits
 
     @property
     def has_stencil(self) -> bool:
         """Whether the network's result depends on the size of the cells."""
-        return self._constructed[1]
+        return self._facts.has_stencil
+
+    @property
+    def parameter_count(self) -> int:
+        """That of the network, or 0 if it is not known before training."""
+        return self._facts.parameter_count
 
     @cached_property
-    def _constructed(self) -> tuple[NetworkTraits, bool]:
+    def _facts(self) -> NetworkFacts:
         bare = replace(self, loss=None, predict_change=False)
         try:
             with size_limit():
-                network = build_network(on_cpu(bare), 0)
-                return traits_of(network), has_stencil(network)
+                return NetworkFacts.of(build_network(on_cpu(bare), 0))
         except Exception:  # the learner reports why it cannot be built
-            return NetworkTraits(), False
+            return NetworkFacts()
 
     def build(self) -> nn.Module:
         """Build the network, with the loss attached; raise ConfigError if it is not a module."""

@@ -2,8 +2,8 @@
 
 Both are computed on the CPU, on a copy of the network. A large field is cut to a corner, and a
 large array is rebuilt from a few of its values, so that the check takes a few kilobytes. A network
-that is too slow for a CPU is checked only up to the layer that it reaches in time. Where the check
-is partial or missing, the definitions of the user's code are compared as well.
+that is too slow for a CPU is checked only up to the layer that a budget of work allows. Where
+the check is partial or missing, the definitions of the user's code are compared as well.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import base64
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -46,7 +45,7 @@ log = logging.getLogger(__name__)
 
 VERSION = 2  # is computed without autocast, and may end at a layer
 LAYER = "layer:"  # begins the name of such an output
-LONGEST_S = 5.0
+FINAL_WORK, PERIODIC_WORK = 2**37, 2**31  # multiplications; some seconds, and a tenth of one
 KEPT_VALUES = 251  # of an array; a prime, so that the repetition follows no axis
 LARGE_VALUES, CORNER = 2**15, 32  # a larger field is cut to so many cells along each axis
 MAX_VALUES = 2**24  # of an input that cannot be cut
@@ -83,14 +82,13 @@ def record(
     model: Any,
     make_copy: Callable[[], nn.Module],
     inputs: list[Encoded],
-    within_s: float = LONGEST_S,
+    work: float = FINAL_WORK,
 ) -> dict[str, Any]:
     """Return the entry of a checkpoint for copies of a network, or {} if no input can be used."""
     model = without_autocast(model)  # bfloat16 can take eight times as long on a CPU
-    until = time.monotonic() + within_s
     for given in inputs:
         try:
-            outputs = _outputs(model, make_copy(), given, lambda _: time.monotonic() > until)
+            outputs = _outputs(model, make_copy(), given, lambda _, done: done > work)
         except Exception as e:  # such as a network for one grid, or with kernels only for GPUs
             log.info("The model cannot check itself on an input: %s", describe_error(e))
         else:
@@ -121,8 +119,10 @@ def difference(model: Any, network: nn.Module, facts: Mapping[str, Any]) -> str 
     if check["version"] > 1:
         model = without_autocast(model)
 
+    def is_last(name: str, work: int) -> bool:
+        return name in check["output"]
+
     def distance(known: Encoded | None = None) -> float:
-        is_last = check["output"].__contains__
         outputs = (
             _outputs(model, copy_network(network), check["input"], is_last) for _ in range(2)
         )
@@ -156,11 +156,12 @@ def verify_weights(
 
 
 def _outputs(
-    model: Any, network: nn.Module, given: Encoded, is_last: Callable[[str], bool]
+    model: Any, network: nn.Module, given: Encoded, is_last: Callable[[str, int], bool]
 ) -> dict[str, Array]:
     """Return a network's own first output and any predictions, or else the loss terms.
 
-    If `is_last` accepts the name of a layer as that first returns, its output takes their place.
+    `is_last` gets the name of each layer as that first returns, and the multiplications so far. If
+    it accepts them, the layer's output takes their place.
     """
     if sum(math.prod(array["shape"]) for array in given.values()) > MAX_VALUES:
         raise ValueError("it is too large")
@@ -170,8 +171,10 @@ def _outputs(
     outputs: dict[str, Any] = {}
 
     returned: set[str] = set()
+    work = 0
 
     def keep(name: str, module: nn.Module, inputs: object, output: object) -> None:
+        nonlocal work
         is_first_call = name not in returned
         returned.add(name)
         if not isinstance(output, Tensor):
@@ -179,7 +182,9 @@ def _outputs(
         if module is network:
             outputs["network"] = output
             raise _NetworkReturned
-        if is_first_call and output.is_floating_point() and is_last(name):
+        weights = (one for one in module.parameters(recurse=False) if one.ndim > 1)
+        work += output.numel() * (1 + sum(math.prod(one.shape[1:]) for one in weights))
+        if is_first_call and output.is_floating_point() and is_last(name, work):
             outputs[name] = output
             raise _NetworkReturned
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import field_names, to_tensors, without_cloud
-from learners.inference.self_check import LONGEST_S, is_large, record
+from learners.inference.self_check import FINAL_WORK, PERIODIC_WORK, is_large, record
 from learners.networks import eval_mode, infer, seeded_rng
 from learners.replica.callbacks import Callbacks
 from learners.replica.evaluation import batches_of, mean_losses
@@ -41,15 +41,11 @@ from workflow.types import Array
 
 log = logging.getLogger(__name__)
 
-CHECK_SHARE = 0.01  # of the training's time, for the self-checks
-FREE_CHECK_S = 1.0  # that they get in any run, and the most that one of them gets
-
 
 class ValidatingReplica(ModelReplica):
     """Evaluates the network, with the moving average of its parameters if there is one."""
 
     divides_windows = True
-    _check_s = 0.0  # spent on self-checks
     # During `evaluate_windows`, so that one copy of the network serves all windows.
     _scored_state: Mapping[str, Array] | None = None
     _scored_network: torch.nn.Module | None = None
@@ -148,29 +144,23 @@ class ValidatingReplica(ModelReplica):
             return parts[0]
         return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
-    def self_check(self, training_s: float | None = None) -> dict[str, Any]:
+    def self_check(self, is_final: bool = True) -> dict[str, Any]:
         """Return what a checkpoint of the present weights keeps for `self_check.verify`.
 
         Args:
-            training_s: If training is to go on, its time so far. The checks get a share of that.
+            is_final: Whether training is over. Otherwise the check gets less work.
         """
-        inputs, within_s = self._check_inputs, LONGEST_S
-        if training_s is not None:
-            within_s = min(
-                FREE_CHECK_S, max(FREE_CHECK_S, CHECK_SHARE * training_s) - self._check_s
-            )
+        inputs = self._check_inputs
+        if not is_final:
             inputs = [one for one in inputs if self.device.type == "cpu" or not is_large(one)]
-        if not (self.size and inputs and within_s > 0):
+        if not (self.size and inputs):
             return {}
-        began = time.monotonic()
         make_copy = partial(copy_network, self._network)
         if self._average:
             weights = inference_weights(view_weights(self._network) | self._average.views())
             make_copy = partial(with_weights, self._network, weights)
         with torch_threads(self._threads):
-            entry = record(self._model, make_copy, inputs, within_s)
-        self._check_s += time.monotonic() - began
-        return entry
+            return record(self._model, make_copy, inputs, FINAL_WORK if is_final else PERIODIC_WORK)
 
     def run_callbacks(
         self, request: CallbackRequest, state: Mapping[str, Array] | None = None

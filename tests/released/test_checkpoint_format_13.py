@@ -11,6 +11,7 @@ import pytest
 import billow
 from workflow.evaluation.checkpoint_samples import whole_outputs
 from workflow.state.checkpoint import list_checkpoints, read_metadata
+from workflow.training.validation.work_budget import Share
 
 pytestmark = pytest.mark.medium
 
@@ -20,8 +21,7 @@ def stopped(tmp_path, monkeypatch):
     with tarfile.open(Path(__file__).with_name("checkpoint-format-13") / "patches.tar.xz") as file:
         file.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("workflow.training.validation.rollout_monitor.FINAL_GRACE_S", 0.1)
-    monkeypatch.setattr("workflow.training.validation.rollout_monitor.LONG_GRACE_S", 600)
+    monkeypatch.setattr("workflow.training.validation.work_budget.FINAL", Share(0, 2**17))
     with billow.Writer("data.bp5") as writer:
         for step, output in enumerate(runpy.run_path("drift.py")["simulate"]()):
             writer.write(step, output)

@@ -119,6 +119,11 @@ class ModelAttributes:
         return getattr(self._model, "has_stencil", False) is True
 
     @property
+    def parameter_count(self) -> int:
+        """That of its network, or 0 if it does not say."""
+        return int(getattr(self._model, "parameter_count", 0))
+
+    @property
     def copies_moments(self) -> bool:
         """Whether a reconstruction has each cloud's mean and spread even without training."""
         return getattr(self._model, "copies_moments", False) is True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from workflow.errors import ConfigError
 
@@ -81,7 +81,19 @@ def traits_of(network: Any) -> NetworkTraits:
     )
 
 
-def has_stencil(network: Any) -> bool:
+class NetworkFacts(NamedTuple):
+    """What the driver knows of a network without keeping it."""
+
+    traits: NetworkTraits = NetworkTraits()
+    has_stencil: bool = False
+    parameter_count: int = 0
+
+    @classmethod
+    def of(cls, network: Any) -> NetworkFacts:
+        return cls(traits_of(network), _has_stencil(network), _count_weights(network))
+
+
+def _has_stencil(network: Any) -> bool:
     """Return whether a network combines a fixed number of neighbouring cells."""
     reach = traits_of(network).reach
     if reach is not None:

@@ -96,6 +96,7 @@ class ActorFactory:
             "tiles": self._config.source.tiles,
             "remote": not self.inline,
             "describes": self._plan.describes_samples,
+            "assumptions": self._plan.assumptions,
         }
         if self._config.transforms.plasma_preview and actor_index(name) == 0:
             from producers.survey import PlasmaSurvey

@@ -16,6 +16,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source
 from workflow.ingest import chain as chains
 from workflow.ingest.actors import packing
+from workflow.ingest.assumption_check import AssumptionCheck
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.partition import ShardGroups
@@ -75,6 +76,7 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=_contract_check(plan),
+        assumptions=AssumptionCheck(plan.assumptions, ordered.windows) if ordered else None,
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config, inline=inline),
         choice=BoxChoice.of(config, plan.chain, skips_empty=plan.behaviour.skips_empty_boxes),

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from workflow.arrays.stored import Source
 from workflow.contract import DataContract
+from workflow.ingest.assumptions import Evidence
 from workflow.ingest.chain import measure
 from workflow.ingest.sample_table import SampleTable
 from workflow.ingest.sketches import Sketches
@@ -152,6 +153,7 @@ class TransformResult(ReadResult, SampleResult):
     fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
     outline: Outline | None = None  # of the frames, if several actors hold their time windows
     sketches: Sketches | None = None  # of the frames or samples, if a replay policy may use them
+    evidence: Sequence[Evidence] = ()  # on the config's assumptions
 
 
 # ---------------------------------------------------------------- time windows

@@ -187,6 +187,23 @@ def _size_vectors(sizes: CellSizes, grid: Sequence[int]) -> list[Array]:
     return vectors
 
 
+def moments_of(field: Array, sizes: CellSizes = ()) -> tuple[float, float, float]:
+    """Return the total size of a field's valid cells, and their weighted mean and mean square."""
+    along, *across = _size_vectors(sizes, field.shape)
+    rows = max(1, BLOCK * len(field) // field.size)
+    sums = np.zeros(3)
+    for first in range(0, len(field), rows):
+        block = slice(first, first + rows)
+        values = field[block].astype(np.float64).ravel()
+        valid = ~np.isnan(values)
+        values[~valid] = 0
+        weights = valid.astype(np.float64)
+        if any(sizes):
+            weights *= functools.reduce(np.multiply.outer, [along[block], *across]).ravel()
+        sums += [weights.sum(), *(np.einsum("i,i", weights, x) for x in (values, values**2))]
+    return sums[0], sums[1] / sums[0], sums[2] / sums[0]
+
+
 @np.errstate(all="ignore")
 def relative_drift(earlier: Array, later: Array, sizes: CellSizes = ()) -> float | None:
     """Return the change of a field's mean over that of its cells, unless rounding hides it."""

@@ -1,20 +1,19 @@
 """The evaluator of rollouts, for a run, its page and `billow evaluate`.
 
 It follows the data step by step, and scores each rollout wherever it meets a sample. It then rolls
-a batch of stored states out beyond the data, to see whether they stay in its range. A run gives it
-a `Clock`, and `billow evaluate` a number of steps.
+a batch of stored states out beyond the data, to see whether they stay in its range. A run limits
+its work, and `billow evaluate` gives it a number of steps.
 """
 
 from __future__ import annotations
 
 import math
-import time
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
@@ -38,23 +37,16 @@ BEYOND = 10  # the length of a rollout, over that of the data that it is compare
 SHORTEST = 100  # steps, however short that data is
 COMPARED = 4  # rollouts at least, which a single simulation provides by several starts
 LARGE_CELLS, CELL_STEPS = 2**16, 2**25  # a larger grid gets so many cells times steps
+CALL_CELLS, SAMPLE_CELLS = 2**11, 2**7  # that take as long as a call, and as each of its samples
 OF_LARGE_GRID = "Rollouts of so large a grid end with the data, unless --rollout gives their steps."
-OUT_OF_TIME = "The time for rollouts ended before the data did; `billow evaluate` has no limit."
+OUT_OF_WORK = "The budget for rollouts ended before the data did; `billow evaluate` has no limit."
 OF_FORCING = "Rollouts end with the data, because their given inputs after it are unknown."
 OF_TREND = "The data still grows at its end, so its range was extended at the same rate."
 
 
-class Clock(Protocol):
-    def left_s(self) -> float:
-        """Return the time that remains for the present part of the work."""
-
-
-class _NoLimit:
-    def left_s(self) -> float:
-        return math.inf
-
-
-NO_LIMIT = _NoLimit()
+def prediction_work(samples: int, cells: int) -> int:
+    """Return the work of one call of a model, in cells."""
+    return CALL_CELLS + samples * (SAMPLE_CELLS + cells)
 
 
 class Scored(NamedTuple):
@@ -90,6 +82,9 @@ class RolloutEvaluator:
         apart: Whether the trajectories are too short and too random to show a trend.
         model_inputs: The arrays that the model reads; by default all.
         on_progress: Gets a line at each step beyond the data.
+
+    Attributes:
+        work: The `prediction_work` of following the data so far.
     """
 
     def __init__(
@@ -118,7 +113,7 @@ class RolloutEvaluator:
         self._running: dict[Hashable, list[SampleRollout]] = {}
         self._forcing = _Forcing(unforced=unforced)
         self._states = StoredStates()
-        self._call_s = math.inf  # the least time that the model has taken for one sample
+        self.work = 0
         self._errors = defaultdict[int, list[Array]](list)  # by steps: (3, channels)
         self._started = 0
         self._last_scored: dict[SampleRollout, Scored] = {}
@@ -149,13 +144,14 @@ class RolloutEvaluator:
         *,
         cells: Cells = EQUAL_CELLS,
         first: Array | None = None,
-        clock: Clock = NO_LIMIT,
+        most_work: float = math.inf,
     ) -> list[Scored]:
         """Advance a trajectory's rollouts to an observed step, and score them, the oldest first.
 
-        One that cannot reach it ends. `first` is the model's draws for this step, if known. If the
-        time runs out, nothing is returned and the trajectory must not be followed further.
+        One that cannot reach it ends. `first` is the model's draws for this step, if known. If
+        `work` reaches `most_work`, nothing is returned, and the trajectory must not be continued.
         """
+        step_work = prediction_work(1, math.prod(truth.shape[1:]))
         running = []
         for one in self._running.get(trajectory, ()):
             fits = one.prediction.shape[1:] == truth.shape
@@ -166,17 +162,17 @@ class RolloutEvaluator:
                 self._examine(one)
                 continue
             while one.position < position:
-                if clock.left_s() <= 0:
-                    self.note_lack_of_time()
+                if self.work >= most_work:
+                    self.note(OUT_OF_WORK)
                     return []
+                self.work += step_work
                 one.step_towards(partial(self._predict_again, truth), inputs, position)
                 self._watch.add_prediction(one.rollout.steps, one.prediction, one.rollout.start)
             running.append(one)
         if not running or (trajectory, position) in self._restarts:
             if first is None:
-                began = time.monotonic()
+                self.work += step_work
                 first = self._predict([inputs], truth)
-                self._call_s = min(self._call_s, time.monotonic() - began)
             running.append(SampleRollout(inputs, first, position, self._history))
             self._watch.add_prediction(1, first, running[-1].rollout.start)
             self._started += 1
@@ -187,19 +183,17 @@ class RolloutEvaluator:
         """Add to the verdict's notes."""
         self._notes.append(sentence)
 
-    def note_lack_of_time(self) -> None:
-        self.note(OUT_OF_TIME)
-
     def conclude(
         self,
         channels: Sequence[str] = (),
         *,
         steps: int | None = None,
-        clock: Clock = NO_LIMIT,
+        work: float | None = None,
     ) -> RolloutFindings:
         """Go beyond the data, for so many steps or by default `BEYOND` times its length.
 
-        A large grid gets fewer by default, and only one rollout.
+        The `work` for that limits the rollouts, and then their steps. Without it or `steps`, only
+        a large grid is limited.
         """
         for one in [*self._last_scored]:
             self._examine(one)
@@ -214,14 +208,17 @@ class RolloutEvaluator:
             followed = self._watch.steps
             states = self._states.alike()
             cells = math.prod(states[0].truth.shape[1:])
-            if cells > LARGE_CELLS and steps is None and clock is NO_LIMIT:
+            if cells > LARGE_CELLS and steps is None and work is None:
                 states, length = states[:1], min(length, CELL_STEPS // cells)
                 if length < max(SHORTEST // 2, followed):
                     length = 0
                     self.note(OF_LARGE_GRID)
-            count, reached = self._go_beyond_data(states, length, clock, symptoms)
+            elif work is not None:
+                count, length = _affordable(work, len(states), length, cells)
+                states = states[:count]
+            reached = self._go_beyond_data(states, length, symptoms)
             is_decisive = reached >= followed or self._watch.first_outside() == reached
-            tried = count if is_decisive else tried
+            tried = len(states) if is_decisive else tried
         else:
             self._notes.append(OF_FORCING)
         verdict = RolloutVerdict.of_errors(errors)
@@ -242,22 +239,17 @@ class RolloutEvaluator:
         )
         return RolloutFindings(verdict, errors, frozenset(symptoms))
 
-    def _go_beyond_data(
-        self, states: Sequence[State], length: int, clock: Clock, symptoms: set[Symptom]
-    ) -> tuple[int, int]:
-        """Advance stored states as one batch, and return how many have taken how many steps."""
-        affordable = clock.left_s() / self._call_s / 4 if math.isfinite(self._call_s) else math.inf
-        states = states[: max(1, int(min(len(states), affordable)))]
+    def _go_beyond_data(self, states: Sequence[State], length: int, symptoms: set[Symptom]) -> int:
+        """Advance stored states as one batch, and return how many steps they have taken."""
         end = self._history * len(states[0].truth)
         rollouts = [Rollout(state.inputs[INPUT][None, :end], self._history) for state in states]
         for step in range(1, length + 1):
-            if clock.left_s() <= 0 or self._watch.widening(step) > WIDEST:
-                return len(rollouts), step - 1
+            if self._watch.widening(step) > WIDEST:
+                return step - 1
             self._on_progress(f"watching the range of rollouts: step {step} of {length}")
-            began = time.monotonic()
             batch = [
                 {**state.inputs, INPUT: rollout.next_input(state.inputs[INPUT][None, end:])[0]}
-                for state, rollout in zip(states, rollouts, strict=False)
+                for state, rollout in zip(states, rollouts, strict=True)
             ]
             outputs = self._predict_or_nan(batch, states[0].truth)
             starts = np.concatenate([rollout.start for rollout in rollouts])
@@ -267,14 +259,10 @@ class RolloutEvaluator:
                 worst = changes.max(axis=1).argmax()
                 if any(map(is_rougher, masked_like(starts, outputs)[worst], starts[worst])):
                     symptoms.add(Symptom.ROUGHNESS)
-                return len(rollouts), step
+                return step
             for rollout, output in zip(rollouts, outputs, strict=True):
                 rollout.advance(output[None])
-            step_s = time.monotonic() - began
-            is_too_slow = step_s * (min(length, SHORTEST) - step) > clock.left_s()
-            if is_too_slow and step_s > 4 * self._call_s:  # then fewer would be quicker
-                del rollouts[max(1, len(rollouts) // 2) :]
-        return len(rollouts), length
+        return length
 
     def _score(self, one: SampleRollout, truth: Array, cells: Cells, key: Hashable) -> Scored:
         steps, start = one.rollout.steps, one.rollout.start[0]
@@ -331,6 +319,13 @@ class _Forcing:
             self._has_evidence |= self._unforced or position == earlier + 1
         self._has_evidence |= not any(array.size for array in given.values())
         self.latest[trajectory] = position, checksum
+
+
+def _affordable(work: float, count: int, length: int, cells: int) -> tuple[int, int]:
+    """Return how many rollouts take how many steps. `SHORTEST` steps come before more rollouts."""
+    while count > 1 and min(length, SHORTEST) * prediction_work(count, cells) > work:
+        count -= 1
+    return count, int(min(length, work / prediction_work(count, cells)))
 
 
 def further_starts(steps: Sequence[PlacedStep]) -> list[tuple[Hashable, int]]:

@@ -237,19 +237,19 @@ def test_such_a_generator_does_not_get_the_static_fields_of_the_earlier_one():
 
 
 @pytest.mark.medium
-def test_a_slow_network_is_checked_at_the_end_and_up_to_a_layer(edit, monkeypatch, caplog):
-    monkeypatch.setattr("learners.replica.validation.FREE_CHECK_S", 0.0)
-    monkeypatch.setattr("learners.replica.validation.LONGEST_S", 1e-9)
+def test_a_slow_network_is_checked_up_to_a_layer_until_the_end(edit, monkeypatch, caplog):
+    monkeypatch.setattr("learners.replica.validation.PERIODIC_WORK", 32 * 32 * 9)
     train("learners.checkpoint_every=1", autocast="bfloat16")
     last, *earlier = (
         read_metadata(path).get("self_check") for path in list_checkpoints(Path("run"))
     )
-    assert ([*last["output"]], earlier) == (["layer:layer"], [None, None])
+    assert [[*one["output"]] for one in (last, *earlier)] == [["network"], *[["layer:layer"]] * 2]
+    earlier = list_checkpoints(Path("run"))[1]
     exported("run")
     assert not caplog.text
     edit("SiLU", "Tanh")  # after the layer
     with pytest.raises(billow.CheckpointError, match="code of 'checked_parts:Activation'"):
-        billow.load_model("run", trust="checked")
+        billow.load_model(earlier, trust="checked")
     edit("self.layer(u)", "self.layer(1.001 * u)")  # less than the rounding of bfloat16
     with pytest.raises(billow.CheckpointError, match="another output"):
         billow.load_model("run", trust="checked")

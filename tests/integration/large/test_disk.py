@@ -14,6 +14,7 @@ from workflow.cli.display.final_block import print_summary
 from workflow.driver.checkpoints import resume
 from workflow.state import checkpoint
 from workflow.state.checkpoint import list_checkpoints, read_resume_state, verify_checkpoint
+from workflow.training.validation.work_budget import Share
 
 pytestmark = pytest.mark.medium
 
@@ -36,7 +37,7 @@ def train(*overrides, out="run", size=16, inline=True):
 
 @pytest.fixture(autouse=True)
 def short_rollouts(monkeypatch):
-    monkeypatch.setattr("workflow.training.validation.rollout_monitor.FINAL_GRACE_S", 0.1)
+    monkeypatch.setattr("workflow.training.validation.work_budget.FINAL", Share(0, 2**17))
 
 
 def bytes_in(checkpoints):

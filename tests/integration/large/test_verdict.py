@@ -1,6 +1,8 @@
 """The verdict of a large simulation is about its grid and its future."""
 
+import itertools
 import re
+import time
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +19,7 @@ from workflow.evaluation.checkpoint_samples import whole_outputs
 from workflow.monitor.previews import rollout_film
 from workflow.page.state import PageState
 from workflow.state.checkpoint import list_checkpoints
-from workflow.training.validation import new_outputs, regions
+from workflow.training.validation import new_outputs, regions, work_budget
 from workflow.training.validation import whole_outputs as selection
 from workflow.types import Box, Sample
 from workflow.windows.period import Instant, ModelStep
@@ -100,10 +102,9 @@ def test_a_region_has_the_rollout_of_the_whole_grid_and_is_named(monkeypatch, is
         monkeypatch.setattr(kit.Stencil, "traits", billow.NetworkTraits(periodic=[False, True]))
     monkeypatch.setattr(regions, "SIDES", {2: 16})
     monkeypatch.setattr(selection, "ROOM_BYTES", 0)
-    # Ten seconds then allow 56 steps on 140 x 140 cells, and 27 on the whole grid.
-    monkeypatch.setattr(
-        regions._OnParts, "time_s", lambda _, cells: 9e-6 * np.prod([*map(len, cells)])
-    )
+    # That allows 56 steps on 140 x 140 cells, and 28 on the whole grid.
+    for name in ("FINAL", "LONG"):
+        monkeypatch.setattr(work_budget, name, work_budget.Share(0, 1.22e6))
     config = kit.config(0.01, grid=(200, 204), conserved=[])
     verdict = billow.run(config, out="run", inline=True).summary["rollout"]
     (note,) = verdict["notes"]
@@ -125,6 +126,53 @@ def test_the_pictures_of_a_vector_field_name_its_components(capsys):
     assert events(rollout_film.EVENT)[-1]["name"] == "density"
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("augment", [[], ["replay.augment=[]"]], ids=["patches", "whole"])
+def test_a_slow_machine_gives_the_same_verdict(monkeypatch, augment):
+    def results(out):
+        summary = billow.run(kit.config(0.01), *augment, out=out, inline=True).summary
+        return [summary[name] for name in ("rollout", "new_outputs", "baselines")]
+
+    idle = results("idle")
+    forward, now, calls = kit.Stencil.forward, time.monotonic, itertools.count()
+    delays = [0.0]
+
+    def slowly(network, u):
+        delays[0] += 0.5 * (not network.training and next(calls) % 3 == 0)
+        return forward(network, u)
+
+    monkeypatch.setattr(kit.Stencil, "forward", slowly)
+    monkeypatch.setattr(time, "monotonic", lambda: now() + delays[0])
+    assert results("busy") == idle
+    assert delays[0] > 10
+    assert None not in idle
+
+
+@pytest.mark.parametrize(
+    ("target", "missing"),
+    [
+        ("rollouts._Rollouts.pictures", "rollout"),
+        ("field_comparison.Regression.apply", "baselines"),
+        ("new_outputs.NewOutputRequest.apply", "new_outputs"),
+    ],
+)
+def test_a_picture_or_a_verdict_that_fails_does_not_end_the_training(monkeypatch, target, missing):
+    monkeypatch.setattr(f"workflow.training.validation.{target}", lambda *_: 1 / 0)
+    config = kit.config(0.01, outputs=20)
+    summary = billow.run(config, "validation.evaluate_every=2", out="run", inline=True).summary
+    assert (summary["status"], summary[missing]) == ("ended", None)
+    assert sum("could not be computed" in warning for warning in summary["warnings"]) == 1
+
+
+@pytest.mark.medium
+def test_check_tries_the_whole_grid_or_names_the_part_that_it_has_tried(monkeypatch, capsys):
+    billow.check(kit.config())
+    assert "(1, 16, 16), target (3, 1, 16, 16); a prediction on (48, 56)" in capsys.readouterr().out
+    monkeypatch.setattr("workflow.driver.checks.whole_grid.MOST_CELLS", 2000)
+    billow.check(kit.config())
+    assert "a prediction on (48, 24)" in capsys.readouterr().out
+
+
 def dense():
     layers = torch.nn.Flatten(), torch.nn.Linear(256, 256), torch.nn.Unflatten(1, (1, 16, 16))
     return torch.nn.Sequential(*layers)
@@ -135,6 +183,10 @@ def test_a_network_that_takes_only_patches_trains_without_a_verdict():
     summary = billow.run(config, out="run", inline=True).summary
     assert (summary["status"], summary["rollout"]) == ("ended", None)
     assert "fails on a larger grid than its patches" in " ".join(summary["warnings"])
+    with pytest.raises(billow.ConfigError, match=r"prediction of \(48, 56\) cells"):
+        billow.check(config)
+    with pytest.raises(billow.DataError, match=r"fails on samples .* \(1, 48, 56\)"):
+        billow.evaluate("run")
 
 
 # ---------------------------------------------------------------- new outputs
@@ -142,7 +194,7 @@ def test_a_network_that_takes_only_patches_trains_without_a_verdict():
 
 @pytest.fixture
 def all_scored(monkeypatch):
-    monkeypatch.setattr(new_outputs, "SHARE", 1e9)
+    monkeypatch.setattr(new_outputs, "STEPS_BETWEEN", 0)
 
 
 TRAINED = []

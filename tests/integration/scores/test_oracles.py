@@ -6,6 +6,7 @@ import torch
 
 import billow
 from workflow.scoring.rollout_verdict import RolloutVerdict
+from workflow.training.validation.work_budget import Share
 
 pytestmark = pytest.mark.medium
 
@@ -15,8 +16,8 @@ SEA = torch.tensor(X < 5)
 
 
 @pytest.fixture(autouse=True)
-def no_time_limit(monkeypatch):
-    monkeypatch.setattr("workflow.training.validation.rollout_monitor.FINAL_GRACE_S", 600)
+def no_limit_of_work(monkeypatch):
+    monkeypatch.setattr("workflow.training.validation.work_budget.FINAL", Share(0, 2**40))
 
 
 def curvature(u):

@@ -8,7 +8,7 @@ import billow
 from workflow.cli.display.final_block import print_summary
 from workflow.driver.launch import load_plan
 from workflow.page.run_table import RunTable, table_lines
-from workflow.training.validation import rollout_monitor
+from workflow.training.validation import rollout_monitor, work_budget
 
 pytestmark = pytest.mark.medium
 
@@ -105,7 +105,7 @@ def test_the_verdict_is_on_the_weights_that_are_exported(tmp_path):
 
 
 def test_neither_rollouts_nor_a_stall_budget_change_the_weights(trained, tmp_path, monkeypatch):
-    monkeypatch.setattr(rollout_monitor, "PERIODIC_GRACE_S", 5)
+    monkeypatch.setattr(work_budget, "PERIODIC", work_budget.FINAL)
     run = train(tmp_path, "validation.evaluate_every=3", "replay.stall_budget=0")
     assert run.summary["weights_digest"] == trained.summary["weights_digest"]
 
@@ -150,9 +150,10 @@ IN_CHAIN = (
 @pytest.mark.parametrize("parts", [f"transforms.chain=[{IN_CHAIN}]", "source.tiles={x: 2}"])
 def test_parts_of_the_domain_contradict_both_declarations(trained, tmp_path, parts):
     assert not trained.summary["warnings"]
-    summary = train(tmp_path, parts).summary
-    assert "not periodic along x" in str(summary["warnings"])
-    assert "do not keep the integral of channel 0" in str(summary["warnings"])
+    with pytest.raises(billow.BillowError, match=r"learners.model.conserved.* Patch"):
+        train(tmp_path / "a", parts)
+    unclosed = "learners.model.conserved=[]", "learners.model.network.periodic=false"
+    summary = train(tmp_path / "b", parts, *unclosed).summary
     assert rollout_monitor.OF_PARTS in summary["rollout"]["notes"]
 
 

@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.drift_and_power import DriftAndPower
 from workflow.scoring.rollout_verdict import HorizonErrors, RolloutVerdict
-from workflow.scoring.rollouts import OF_FORCING, OUT_OF_TIME
+from workflow.scoring.rollouts import OF_FORCING, OUT_OF_WORK, prediction_work
 from workflow.training.validation import rollouts
 from workflow.training.validation.previews import FieldPreview
 from workflow.training.validation.rollout_monitor import RolloutMonitor
@@ -34,14 +33,14 @@ def sample(end, *, history=1, steps=1, field=FIELD):
     return Sample(stream="s", iteration=end, time_s=end, box=box, arrays=arrays, member=member)
 
 
-def roll_out(samples, predict, *, history=1, within_s=math.inf, tolerance=0.01, **spacing):
+def roll_out(samples, predict, *, history=1, work=math.inf, tolerance=0.01, **spacing):
     monitor = RolloutMonitor(None, None, history)
     step = ModelStep(tolerance=tolerance).fixed(Instant(1, 1.0))
     monitor.spacing = lambda: Spacing(step=step, history=history, **spacing)
     preview = FieldPreview(
         "s", samples[0].arrays, Normalisation(None, {}), history, {"target": "u"}
     )
-    request = monitor.request(samples, preview, CellWeights(), within_s)
+    request = monitor.request(samples, preview, CellWeights(), work)
     return request.apply(lambda arrays: {"target": predict(arrays["input"])})
 
 
@@ -107,17 +106,29 @@ def test_a_diverged_rollout_stays_infinite(outputs):
     assert (found.verdict.loses.steps, found.verdict.steps_in_range) == (2, 1)
 
 
-def test_the_time_limit_ends_a_rollout_and_is_named(monkeypatch):
-    clock = SimpleNamespace(now=0)
+@pytest.mark.parametrize(("calls", "compared"), [(15, 10), (0, 1)])
+def test_the_budget_ends_a_rollout_and_is_named(calls, compared):
+    work = calls * prediction_work(1, len(FIELD.T))
+    verdict = verdict_of([sample(end) for end in range(1, 50)], adding(1), work=work)
+    assert verdict.compared_steps == compared
+    assert OUT_OF_WORK in verdict.notes
+
+
+@pytest.mark.parametrize(("calls", "tried"), [(3000, 32), (250, 19), (143, 1)])
+def test_a_small_budget_goes_to_fewer_rollouts_and_not_to_shorter_ones(calls, tried):
+    made = []
 
     def predict(inputs):
-        clock.now += 1
-        return adding(1)(inputs)
+        made.append(prediction_work(len(inputs), len(FIELD.T)))
+        return inputs
 
-    monkeypatch.setattr(rollouts, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    verdict = verdict_of([sample(end) for end in range(1, 50)], predict, within_s=15)
-    assert verdict.compared_steps == 10
-    assert OUT_OF_TIME in verdict.notes
+    work = calls * prediction_work(1, len(FIELD.T))
+    samples = [sample(end) for end in range(1, 40)]
+    for one in samples:
+        one.arrays.update(input=FIELD, target=FIELD**2)  # without a forcing or a trend
+    verdict = verdict_of(samples, predict, work=work)
+    assert sum(made) <= work
+    assert (verdict.tried, verdict.steps_in_range >= 100) == (tried, True)
 
 
 def test_a_model_that_is_persistence_but_for_rounding_does_not_beat_it():

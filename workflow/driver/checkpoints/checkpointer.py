@@ -452,8 +452,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def _request_check(self, learner: ActorHandle, final: bool) -> ActorFuture | None:
         if not hasattr(self._plan.learner, SELF_CHECK):
             return None
-        training_s = None if final else time.time() - (self._training.first_step_at or math.inf)
-        return self._learners.validate(learner, SELF_CHECK, training_s)
+        return self._learners.validate(learner, SELF_CHECK, final)
 
     def _check_of(self, snapshot: RunSnapshot, digest: str) -> dict[str, Any]:
         """Return the metadata of the self-check, unless it was made with other weights."""

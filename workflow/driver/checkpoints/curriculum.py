@@ -25,6 +25,8 @@ FREE_FIELDS = {
         "pink_noise",
         "pushforward",
         "segment",
+        "conserved",
+        "cell_sizes",
     ),
 }
 EVERY = "validation.every"
@@ -36,7 +38,8 @@ def free_keys(settings: Mapping[str, Any]) -> set[str]:
     for key, value in settings.items():
         plugin, _, field = key.rpartition(".")
         if field == "use" and isinstance(value, str):
-            free |= {f"{plugin}.{name}" for name in FREE_FIELDS.get(value, ())}
+            fields = tuple(f"{plugin}.{name}." for name in FREE_FIELDS.get(value, ()))
+            free |= {other for other in settings if f"{other}.".startswith(fields)}
     return free
 
 

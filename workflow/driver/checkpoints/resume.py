@@ -374,7 +374,8 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     free.add(RULES)  # the plan has those of the checkpoint
     ensemble = plan.config.source.ensemble
     if not (ensemble and ensemble.is_steered and has_unfit_samples(plan, saved)):
-        free |= curriculum.free_keys(now)  # a steered design would not draw its members again
+        # A steered design would not draw its members again.
+        free |= curriculum.free_keys(was | now)
     stages = {f"transforms.chain.{i}": stage for i, stage in enumerate(plan.chain)}
     others = {"transforms.normaliser": plan.normaliser, "learners.model": plan.model}
     for where, plugin in (stages | others | {"reducer.compression": plan.compression}).items():

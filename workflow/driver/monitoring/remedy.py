@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from transforms.fields import autoregressive_stage
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.recipe import KEY, RELATIVE_NOISE, UNROLL
+from workflow.ingest.assumption_check import CONSERVED, PERIODIC
 from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE
 from workflow.scoring.symptoms import Symptom
-from workflow.training.validation.declarations import CONSERVED, PERIODIC
 from workflow.training.validation.validator import Validator
 
 EVENT = "validation/remedy"
@@ -29,8 +29,6 @@ def likely_remedy(plan: Plan, validator: Validator, steps: int, losses: Losses) 
     rollouts_fail = verdict is not None and verdict.fails
     if has_learned and not rollouts_fail:
         return ""
-    if contradicted := validator.rollouts.domain.contradictions:
-        return f"Correct {' and '.join(contradicted)}, which the data contradicts."
     if not has_learned and (advice := _for_training(plan, steps, losses)):
         return advice
     return " ".join(_for_rollouts(plan, validator)) if rollouts_fail else ""
@@ -50,7 +48,7 @@ def _for_training(plan: Plan, steps: int, losses: Losses) -> str:
 
 def _for_rollouts(plan: Plan, validator: Validator) -> Iterator[str]:
     """Offer each unused setting only for the symptom that it treats."""
-    unused = validator.rollouts.domain.unused
+    unused = validator.rollouts.unused
     against_noise = []
     window = autoregressive_stage(plan.chain)
     if window is not None and window.unroll == 1:

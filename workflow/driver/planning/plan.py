@@ -31,6 +31,7 @@ from workflow.config.section import PlugIn
 from workflow.contract import DataContract
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
+from workflow.driver.planning.assumptions import assumptions_of
 from workflow.driver.planning.behaviour import Behaviour
 from workflow.driver.planning.chain_defaults import (
     build_model,
@@ -63,6 +64,7 @@ from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
+from workflow.ingest.assumptions import Assumptions
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.holding_out import count_held_out
 from workflow.protocols import (
@@ -104,6 +106,7 @@ class Plan:
     given: Config  # as the user wrote it, without the values that were derived
     producer: Producer | None  # None for a contact or a command; member 0 of an ensemble
     chain: tuple[Transform, ...]
+    assumptions: Assumptions
     assignment: Assignment
     averaging: Averaging
     redundancy: Redundancy
@@ -346,6 +349,7 @@ def _plan(config: Config) -> Plan:
         given=given,
         producer=producer,
         chain=chain,
+        assumptions=assumptions_of(config, model, chain),
         assignment=assignment,
         averaging=averaging,
         redundancy=redundancy,

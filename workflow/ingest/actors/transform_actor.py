@@ -24,6 +24,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest import partition, sketches
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.assumptions import Assumptions
 from workflow.ingest.contracts import FrameDescriber
 from workflow.ingest.messages import (
     Admission,
@@ -76,6 +77,7 @@ class TransformActor:
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
         remote: Whether results are serialised, so that they can be views of the reader's memory.
         describes: Whether to return the sketches of the frames.
+        assumptions: Those on which to return evidence.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class TransformActor:
         tiles: Tiles | None = None,
         remote: bool = False,
         describes: bool = False,
+        assumptions: Assumptions | None = None,
     ) -> None:
         self.name = name
         self._cursor = StreamCursor(name, make_reader, tiles, chain)
@@ -105,6 +108,7 @@ class TransformActor:
         self._divides_frames = windows is not None and len(windows) > 1
         self._remote = remote
         self._describes = describes
+        self._assumptions = assumptions
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._weight_records = [
@@ -342,6 +346,9 @@ class TransformActor:
             result.sketches = sketches.joined(
                 sketches.sketch(made, fields) for group in packs for made in group
             )
+        if self._assumptions is not None:
+            found = (self._assumptions.evidence(made) for group in packs for made in group)
+            result.evidence = [one for one in found if one is not None]
         if self._divides_frames:
             result.outline = Outline.of(
                 [f for group in packs for f in group if isinstance(f, Frame)]

@@ -38,6 +38,7 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.ingest.actors import packing
+from workflow.ingest.assumption_check import AssumptionCheck
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.messages import (
@@ -97,6 +98,7 @@ class IngestCoordinator:
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
+        assumptions: Holds them to the config's assumptions.
         has_spectra: Whether samples have radiation, which is summed between two outputs.
         backlog: Whether more small outputs than the prefetch limit may wait for replay.
         choice: Chooses the boxes to read, if not all are.
@@ -128,6 +130,7 @@ class IngestCoordinator:
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
+        assumptions: AssumptionCheck | None = None,
         has_spectra: bool = False,
         backlog: bool = False,
         choice: BoxChoice | None = None,
@@ -165,6 +168,7 @@ class IngestCoordinator:
             sample_bytes=sample_bytes,
             repeated_arrays=repeated_arrays,
             check=check,
+            assumptions=assumptions,
             has_spectra=has_spectra,
             choice=choice,
         )

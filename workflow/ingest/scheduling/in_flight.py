@@ -28,6 +28,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition, sketches
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
+from workflow.ingest.assumption_check import AssumptionCheck
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
@@ -39,6 +40,7 @@ from workflow.ingest.messages import (
     TransformRequest,
     TransformResult,
 )
+from workflow.ingest.sample_table import boxes_in
 from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.ingest.scheduling.mover import FrameMover, Moves
 from workflow.ingest.scheduling.ordered import OrderedStages
@@ -101,6 +103,7 @@ class InFlight:
         sample_bytes: The size of a sample, if the chain determines it.
         repeated_arrays: How many arrays need a slot of their own; see `packing`.
         check: Holds the iterations to the model's contract.
+        assumptions: Holds them to the config's assumptions.
         has_spectra: Whether samples have radiation, which is summed between two outputs.
         choice: Chooses the boxes to read. By default it follows from `transforms` alone.
 
@@ -137,6 +140,7 @@ class InFlight:
         sample_bytes: int | None = None,
         repeated_arrays: int = 0,
         check: ContractCheck | None = None,
+        assumptions: AssumptionCheck | None = None,
         has_spectra: bool = False,
         choice: BoxChoice | None = None,
     ) -> None:
@@ -162,6 +166,7 @@ class InFlight:
         self._repeated_arrays = repeated_arrays
         self._check = check or ContractCheck(())
         self._ranges = self._check.contract.ranges
+        self._assumptions = assumptions
         self._has_spectra = has_spectra
         self._has_compared = False
         self.reads_one_file = False
@@ -601,6 +606,7 @@ class InFlight:
                     self._complete(later, may_move=previous.moves is not None)
                 return
             if iteration.windowed is not None:
+                self._check_assumptions(iteration, iteration.windowed)
                 self._record_windowed(iteration, iteration.windowed)
             if iteration.parameters and iteration.made and not iteration.held_out:
                 self._ranges = widened(self._ranges, iteration.parameters)
@@ -636,6 +642,12 @@ class InFlight:
             iteration.moves = Moves(self.release_finished)
         else:
             iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
+
+    def _check_assumptions(self, iteration: InFlightIteration, windowed: OrderedResult) -> None:
+        if self._assumptions is not None:
+            boxes = {*boxes_in(windowed.tables)}
+            number, member = iteration.number, iteration.member
+            self._assumptions.add(iteration.evidence, boxes, iteration=number, member=member)
 
     def _describe(self, iteration: InFlightIteration) -> None:
         """Give an iteration its descriptors, and hold it out if validation lacks its regime."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from workflow.contract import DataContract
+from workflow.ingest.assumptions import Evidence
 from workflow.ingest.descriptors import Descriptors, Regime, SketchHistory
 from workflow.ingest.messages import Pack, TransformRequest, TransformResult
 from workflow.ingest.partition import ShardGroups
@@ -53,6 +54,7 @@ class InFlightIteration:
     tables: list[SampleTable] = field(default_factory=list)  # of those samples
     outlines: list[Outline | None] = field(default_factory=list)  # of each call's frames
     sketches: list[Sketches | None] = field(default_factory=list)  # the same
+    evidence: list[Evidence] = field(default_factory=list)  # of all its frames
     history_before: SketchHistory | None = None  # set with the next two, in stream order
     descriptors: Descriptors | None = None
     regime: Regime | None = None
@@ -119,6 +121,7 @@ class InFlightIteration:
         self.tables.append(result.made)
         self.outlines.append(result.outline)
         self.sketches.append(result.sketches)
+        self.evidence += result.evidence
         first = Key(self.stream, self.number, result.made.boxes[0])
         place = bisect(self.first_keys, first)
         self.first_keys.insert(place, first)

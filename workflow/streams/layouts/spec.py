@@ -172,6 +172,13 @@ class SourceLayout(_Section):
             raise ValueError("use either {step} or {time} in the names of arrays")
         return self
 
+    def static_records(self) -> set[str]:
+        """Return the paths of the fields, and of the points' records, that are declared static."""
+        specs = dict(self.fields)
+        for name, table in self.points.items():
+            specs |= {f"{name}/{key}": spec for key, spec in table.records.items()}
+        return {path for path, spec in specs.items() if spec.static}
+
     def to_stored(self) -> dict[str, Any]:
         """Return the JSON values that checkpoints and exports keep."""
         return self.model_dump(mode="json", exclude_defaults=True) | {"ascending": self.ascending}

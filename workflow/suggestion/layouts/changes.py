@@ -20,9 +20,10 @@ from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.readers.probe import readable_iterations
 from workflow.types import Frame
 
-EVERY_OUTPUT = 32  # later ones are compared only at powers of two
 MAX_OUTPUTS = 2049
-MEMBERS = 2  # whose outputs are compared
+# After so many bytes, only the first member's outputs at powers of two are compared. A run checks
+# the static fields in all others.
+MAX_BYTES = 2**29
 
 
 @dataclass
@@ -74,6 +75,7 @@ def find_changes(path: Path, engine: str, layout: SourceLayout) -> Changes:
 def _compare(iterations: Iterable[Iteration]) -> Changes:
     found, digests = Changes(), dict[tuple[int | None, str], str]()
     first_values: dict[tuple[int | None, str], float] = {}
+    read_bytes = 0
     for iteration in iterations:
         member = iteration.member.index if iteration.member else None
         ordinal, contents = found.outputs[member], iteration.contents
@@ -84,7 +86,7 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
             found.given[name] += 1
             if first_values.setdefault((member, name), value) != value:
                 found.drifting.add(name)
-        due = (member or 0) < MEMBERS and (ordinal < EVERY_OUTPUT or ordinal.bit_count() == 1)
+        due = read_bytes < MAX_BYTES or (not member and ordinal.bit_count() <= 1)
         for record, components in contents.records.items():
             found.shapes.setdefault(record, [contents.shape(c) for c in components])
             if not due or record in found.changed or not (frames := _read(iteration, record)):
@@ -92,7 +94,8 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
             digest = "".join(digest_of(frame.arrays) for frame in frames)
             if digests.setdefault((member, record), digest) != digest:
                 found.changed.add(record)
-            arrays = (array for frame in frames for array in frame.arrays.values())
+            arrays = [array for frame in frames for array in frame.arrays.values()]
+            read_bytes += sum(array.nbytes for array in arrays)
             if any(np.isfinite(array).any() for array in arrays):
                 found.valid.add(record)
             if any(array.dtype.kind == "c" for array in frames[0].arrays.values()):

@@ -8,7 +8,6 @@ also scored on a few held-out samples, which tells a harder future from a lack o
 from __future__ import annotations
 
 import json
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -30,12 +29,11 @@ EVENT = "validation/new_outputs"
 STATE = "new_outputs"  # in the validator's state
 NEWEST = 10  # outputs, whose scores the summary averages
 MOST_BOXES = 4  # that are scored of one output
-SHARE = 0.02  # of the run's time
-QUICK_S = 0.05  # the newest outputs of a finished stream are all scored if one takes less
+STEPS_BETWEEN = 20  # two scored outputs, except the newest of a finished stream
 HARDER = 1.5  # the factor by which new outputs must be worse to replace the held-out score
 TRAINED_SHARE = 0.25  # of the final steps, that the scored weights must have had for that
 
-Result = tuple[BaselineScores | None, BaselineScores | None, float]
+Result = tuple[BaselineScores | None, BaselineScores | None]
 
 
 class Score(NamedTuple):
@@ -53,20 +51,19 @@ class Score(NamedTuple):
 
 @dataclass(frozen=True)
 class NewOutputRequest(Deferred):
-    """The argument of a learner's `predict`, which then returns both scores and its time."""
+    """The argument of a learner's `predict`, which then returns both scores."""
 
     new: Comparison
     held_out: Comparison | None
 
     def apply(self, method: Callable[[Any], Any]) -> Result:
-        began = time.monotonic()
         new = self.new.apply(method)
         held_out = self.held_out.apply(method) if new and self.held_out else None
-        return new, held_out, time.monotonic() - began
+        return new, held_out
 
 
 class NewOutputs:
-    """Chooses the outputs to score within a share of the time, and keeps the newest scores.
+    """Chooses the outputs to score, and keeps the newest scores.
 
     Attributes:
         is_possible: False if the model has no such score.
@@ -76,33 +73,25 @@ class NewOutputs:
         self._journal = journal
         self._scores = deque[Score](maxlen=NEWEST)
         self._newest = -1  # the highest iteration so far; a restarted simulation repeats some
-        self._began_at = time.monotonic()
-        self._spent_s = 0.0
-        self._cost_s = QUICK_S  # of the last output, also charged for those that are yet to return
+        self._due_step = 0
         self.is_possible = True
 
-    def is_due(self, iteration: InFlightIteration, *, is_among_last: bool) -> bool:
+    def is_due(self, iteration: InFlightIteration, step: int, *, is_among_last: bool) -> bool:
         """Decide on an output that has not been trained on. Only its first offer counts."""
         if iteration.number <= self._newest or iteration.member is not None:
             return False
         self._newest = iteration.number
         if iteration.held_out or not iteration.made:
             return False
-        has_time = self._spent_s <= SHARE * (time.monotonic() - self._began_at)
-        return has_time or (is_among_last and self._cost_s <= QUICK_S)
+        return is_among_last or step >= self._due_step
 
-    def recorder(
-        self, iteration: InFlightIteration, step: int, driver_s: float
-    ) -> Callable[[Result], None]:
-        """Return what takes the result of a request, for which the driver has needed some time."""
-        charged_s = self._cost_s
-        self._spent_s += charged_s
+    def recorder(self, iteration: InFlightIteration, step: int) -> Callable[[Result], None]:
+        """Return what takes the result of a request."""
+        self._due_step = step + STEPS_BETWEEN
         place = iteration.position, iteration.number, step
 
         def record(result: Result) -> None:
-            new, held_out, learner_s = result
-            self._cost_s = driver_s + learner_s
-            self._spent_s += self._cost_s - charged_s
+            new, held_out = result
             if new is None:
                 return
             known = held_out.value if held_out else None
@@ -147,6 +136,7 @@ class NewOutputs:
             stored = json.loads(np.asarray(state[STATE]).tobytes())
             self._newest = stored["newest"]
             self._scores.extend(map(Score._make, stored["scores"]))
+            self._due_step = self._scores[-1].step + STEPS_BETWEEN if self._scores else 0
 
 
 def samples_of(executor: Executor, iteration: InFlightIteration) -> list[Sample]:

@@ -1,4 +1,4 @@
-"""Fit the rollouts of a large grid into their time: on the whole grid, or on a region of it.
+"""Fit the rollouts of a large grid into their budget: on the whole grid, or on a region of it.
 
 A local network needs only the cells within its reach for each step. With a halo of the reach times
 the number of steps, the rollout in a region is therefore that of the whole grid.
@@ -7,7 +7,6 @@ the number of steps, the rollout in a region is therefore that of the whole grid
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +18,7 @@ from workflow.abilities.patches import RIM
 from workflow.arrays import locality
 from workflow.arrays.locality import Locality
 from workflow.scoring.domain import axis_name
-from workflow.scoring.rollouts import PredictMany
+from workflow.scoring.rollouts import PredictMany, prediction_work
 from workflow.training.validation.whole_outputs import LONG
 from workflow.types import Array
 from workflow.windows.rollout import Rollout
@@ -77,19 +76,19 @@ class Region:
 
 @dataclass(frozen=True)
 class Extent:
-    """The `steps` of the data that are compared in a `region`, and the time of one."""
+    """The `steps` of the data that are compared in a `region`, and the work of one."""
 
     steps: Sequence[PlacedStep]
     region: Region
-    step_s: float
+    step_work: int
 
     @property
-    def expected_s(self) -> float:
-        return self.step_s * length_of(self.steps)
+    def work(self) -> int:
+        return self.step_work * length_of(self.steps)
 
 
 def affordable_extent(
-    steps: Sequence[PlacedStep], predict: PredictMany, traits: NetworkTraits, within_s: float
+    steps: Sequence[PlacedStep], predict: PredictMany, traits: NetworkTraits, work: float
 ) -> Extent:
     """Choose among the newest steps. A long rollout is preferred to the whole grid.
 
@@ -99,29 +98,26 @@ def affordable_extent(
     first = steps[0].arrays
     grid = first[TARGET].shape[1:]
     whole = Region(grid, [*map(range, grid)], [*map(range, grid)])
-    on_part = _OnParts(predict, first, whole)
     if traits.reach is None:
+        on_part = _OnParts(predict, first, whole)
         axes = locality.measure(on_part.of_fields, on_part.fields, grid)
     else:
         axes = [Locality(traits.reach, traits.stride)] * len(grid)
-    smallest = Region.central(grid, axes, 1)
-    trial = [own[: SIDES[len(grid)] + 32] for own in smallest.computed]
-    cell_s = on_part.time_s(trial) / math.prod(map(len, trial))
 
     def extent(count: int, region: Region) -> Extent:
         sizes = [*map(len, region.computed)]
         spans = locality.divide(sizes, axes)
         cells = [sum(len(span.cells) for span in own) for own in spans] if spans else sizes
-        return Extent(steps[:count], region, cell_s * math.prod(cells))
+        return Extent(steps[:count], region, prediction_work(1, math.prod(cells)))
 
     long = next((i for i in range(1, len(steps)) if length_of(steps[:i]) >= LONG), len(steps))
     for count in range(long, 0, -1):
-        if extent(count, whole).expected_s <= within_s:
+        if extent(count, whole).work <= work:
             return extent(count, whole)
         part = extent(count, Region.central(grid, axes, length_of(steps[:count])))
-        if part.expected_s <= within_s:
+        if part.work <= work:
             return part
-    return extent(1, smallest)
+    return extent(1, Region.central(grid, axes, 1))
 
 
 def _newest(steps: Sequence[PlacedStep]) -> Sequence[PlacedStep]:
@@ -152,14 +148,6 @@ class _OnParts:
         inputs = {**self._arrays, **{n: f[0] for n, f in zip(self._names, fields, strict=True)}}
         like = inputs.pop(TARGET)
         return _predict_part(self._predict, inputs, like)
-
-    def time_s(self, cells: Sequence[range]) -> float:
-        """The first call of a new size is slower."""
-        fields = self.fields(cells)
-        self.of_fields(fields)
-        began = time.monotonic()
-        self.of_fields(fields)
-        return time.monotonic() - began
 
 
 def _predict_part(predict: PredictMany, inputs: Arrays, like: Array) -> Array:

@@ -1,10 +1,9 @@
-"""Choose the samples and the time for a run's rollouts, and journal their verdict."""
+"""Choose the samples for a run's rollouts, and journal their verdict."""
 
 from __future__ import annotations
 
 import logging
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -16,7 +15,7 @@ from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
 from workflow.scoring.symptoms import Symptom
 from workflow.state.journal import Journal
-from workflow.training.validation.declarations import Declarations, DomainReport
+from workflow.training.validation.declarations import Declarations
 from workflow.training.validation.held_out import spread
 from workflow.training.validation.previews import FieldPreview
 from workflow.training.validation.rollouts import RolloutRequest, RolloutResult
@@ -28,10 +27,6 @@ log = logging.getLogger(__name__)
 
 EVENT = "validation/rollout"
 SURVEY_SAMPLES, SURVEY_BYTES = 16, 2**22  # at most, but at least one sample
-PERIODIC_SHARE, FINAL_SHARE = 0.02, 0.06  # of the run's time
-PERIODIC_GRACE_S, FINAL_GRACE_S = 0.02, 3.0  # that they get in any run
-LONGEST_PERIODIC_S = 5.0
-LONG_SHARE, LONG_GRACE_S = 0.25, 10.0  # the same, for one long rollout of a large grid
 ONLY_PATCHES = "Rollouts are not judged, because the model fails on a larger grid than its patches"
 OF_PARTS = "These are rollouts of patches or boxes, without the flow across their edges."
 
@@ -44,7 +39,7 @@ class RolloutMonitor:
         extremes: Returns the lowest and highest value of each channel in the stream, if known.
         channels: Returns their names.
         traits: Returns those of the network.
-        verdict, symptoms, domain: The latest ones.
+        verdict, symptoms, unused: The latest ones; see `RolloutResult`.
     """
 
     def __init__(self, model: object, journal: Journal, history: int) -> None:
@@ -55,41 +50,25 @@ class RolloutMonitor:
         self.traits: Callable[[], NetworkTraits] = lambda: attributes.traits
         self._model_inputs = tuple(attributes.inputs or ())
         self._journal = journal
-        self._began_at = self._requested_at = time.monotonic()
-        self._warned: set[str] = set()
+        self._has_warned = False
         self._has_parts = False
         self.spacing: Callable[[], Spacing] = lambda: Spacing(history=history)
         self.extremes: Callable[[], Array | None] = lambda: None
         self.channels: Callable[[], Sequence[str]] = tuple
         self.symptoms: frozenset[Symptom] = frozenset()
         self.verdict: RolloutVerdict | None = None
-        self.domain = DomainReport()
-
-    def periodic_limit_s(self) -> float:
-        """Return a share of the time since the last request."""
-        share_s = PERIODIC_SHARE * (time.monotonic() - self._requested_at)
-        return max(PERIODIC_GRACE_S, min(share_s, LONGEST_PERIODIC_S))
-
-    def final_limit_s(self, most_s: float) -> float:
-        """Return a share of the whole run's time."""
-        share_s = FINAL_SHARE * (time.monotonic() - self._began_at)
-        return max(FINAL_GRACE_S, min(share_s, most_s))
-
-    def long_limit_s(self) -> float:
-        """Return a larger share of the whole run's time; see `RolloutRequest.long_s`."""
-        return max(LONG_GRACE_S, LONG_SHARE * (time.monotonic() - self._began_at))
+        self.unused: Sequence[str] = ()
 
     def request(
         self,
         samples: Sequence[Sample],
         preview: FieldPreview,
         weights: CellWeights,
-        within_s: float,
+        work: float,
         *,
         is_final: bool = True,
     ) -> RolloutRequest:
         """Return rollouts on the validation samples, which take the place of a preview."""
-        self._requested_at = time.monotonic()
         spacing = self.spacing()
         first = samples[0]
         self._has_parts = _is_part(first, spacing)
@@ -104,21 +83,17 @@ class RolloutMonitor:
             weights=weights,
             declarations=Declarations() if POSITIONS in first.arrays else self._declarations,
             preview=preview,
-            within_s=within_s,
+            work=work,
             channels=self.channels(),
             model_inputs=self._model_inputs,
         )
 
     def record(self, step: int, result: RolloutResult, best_step: int | None = None) -> None:
         """Journal a result, which may be that of the best checkpoint's weights."""
-        self.domain = result.domain
-        warnings = dict(result.domain.contradictions)
-        if result.problem:
-            warnings[ONLY_PATCHES] = f"{ONLY_PATCHES}: {result.problem}"
-        for key, warning in warnings.items():
-            if key not in self._warned:
-                self._warned.add(key)
-                log.warning("%s", warning)
+        self.unused = result.unused
+        if result.problem and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s: %s", ONLY_PATCHES, result.problem)
         if result.findings is None:
             return
         errors, verdict = result.findings.errors, result.findings.verdict

@@ -1,12 +1,12 @@
-"""Have a learner judge its rollouts on validation samples, within a time limit."""
+"""Have a learner judge its rollouts on validation samples, within a budget of work."""
 
 from __future__ import annotations
 
-import time
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.rollouts import (
     COMPARED,
-    NO_LIMIT,
+    OUT_OF_WORK,
     PredictMany,
     RolloutEvaluator,
     RolloutFindings,
@@ -30,7 +30,7 @@ from workflow.scoring.rollouts import (
     further_starts,
 )
 from workflow.scoring.score_units import scoring_of
-from workflow.training.validation.declarations import Declarations, DomainReport
+from workflow.training.validation.declarations import Declarations
 from workflow.training.validation.previews import FieldPreview, Pictures
 from workflow.training.validation.regions import RegionRollout, affordable_extent, length_of
 from workflow.training.validation.scoring import Arrays, Normalisation
@@ -42,7 +42,7 @@ from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
 from workflow.windows.trajectories import FURTHEST, PlacedStep, Spacing, place_steps
 
 SHOWN_STEPS = 30  # a picture shows the first sample from there on, or else the last one
-MISJUDGED = 2.0  # the factor by which a rollout may take longer than was expected
+FOLLOWING = 2 / 3  # of the work, for the comparison with the data
 IN_REGION = (
     "The whole grid would take too long, so this is about {} of {}, with a halo for every step "
     "and without `conserved`. `billow evaluate` takes the whole grid."
@@ -55,12 +55,13 @@ class RolloutResult:
     """What a `RolloutRequest` has found. There is nothing if the output cannot be fed back.
 
     Attributes:
+        unused: See `Declarations.unused`.
         problem: How a model of patches has failed on a larger grid.
     """
 
     pictures: Pictures
     findings: RolloutFindings | None = None
-    domain: DomainReport = DomainReport()  # noqa: RUF009
+    unused: Sequence[str] = ()
     problem: str = ""
 
 
@@ -70,14 +71,15 @@ class RolloutRequest(Deferred):
 
     Attributes:
         samples: Those to compare with, in the order of their outputs.
-        is_final: Whether all of them count for the range, even if there is no time to compare.
+        is_final: Whether all of them count for the range, even those that are not compared.
         survey: Samples from all of the data, for its domain.
         extremes: The lowest and highest value of each channel in the stream, if they are known.
         preview: Draws the pictures.
         channels: Their names.
         model_inputs: The arrays that the model reads.
         traits: Those of the network, if the samples are whole outputs of a large grid.
-        long_s: The time that the first long rollout on such a grid may take, if it needs more.
+        work: The budget; see `workflow.training.validation.work_budget`.
+        long_work: What the first long rollout on such a grid may take, if it needs more.
     """
 
     samples: Sequence[Sample]
@@ -89,27 +91,27 @@ class RolloutRequest(Deferred):
     weights: CellWeights
     declarations: Declarations
     preview: FieldPreview
-    within_s: float
+    work: float
     channels: Sequence[str] = ()
     model_inputs: Collection[str] = ()
     traits: NetworkTraits | None = None
-    long_s: float = 0.0
+    long_work: float = 0.0
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutResult:
         changes = [*map(self._change, self.survey)]
-        domain = self.declarations.compare(changes, self.preview.axes)
+        unused = self.declarations.unused(changes)
         rollouts = _Rollouts(self, method)
         try:
             findings = rollouts.judge()
         except _OtherShape:
-            return RolloutResult(self.preview.apply(method), domain=domain)
+            return RolloutResult(self.preview.apply(method), unused=unused)
         except Exception as e:  # a network for one grid refuses others in its own way
             if self.traits is None or isinstance(e, PayloadLost):
                 raise
             pictures = self.preview.apply(method)
-            return RolloutResult(pictures, domain=domain, problem=describe_error(e))
-        return RolloutResult(rollouts.pictures(), findings, domain)
+            return RolloutResult(pictures, unused=unused, problem=describe_error(e))
+        return RolloutResult(rollouts.pictures(), findings, unused)
 
     def _change(self, sample: Sample) -> Change:
         history = self.spacing.history
@@ -121,15 +123,8 @@ class _OtherShape(Exception):
     """The model's output is no frame."""
 
 
-class _Deadline(NamedTuple):
-    at: float  # by time.monotonic
-
-    def left_s(self) -> float:
-        return self.at - time.monotonic()
-
-
 class _Rollouts:
-    """The work of one request. Following the data gets up to two thirds of its time."""
+    """The rollouts of one request."""
 
     def __init__(self, request: RolloutRequest, method: Callable[[Any], Any]) -> None:
         self._request = request
@@ -142,31 +137,29 @@ class _Rollouts:
 
     def judge(self) -> RolloutFindings:
         request, spacing = self._request, self._request.spacing
-        began = time.monotonic()
         steps = [*place_steps(request.samples, spacing)]
         if request.traits is not None:
             return self._judge_large_grid(_spread_trajectories(steps)[0], request.traits)
         evaluator = self._evaluator(self._predict, steps, further_starts(steps))
-        deadline = _Deadline(began + request.within_s * 2 / 3)
         for trajectory in _spread_trajectories(steps):
-            self._follow(evaluator, trajectory, deadline)
-        left_s = max(request.within_s / 3, began + request.within_s - time.monotonic())
-        return evaluator.conclude(request.channels, clock=_Deadline(time.monotonic() + left_s))
+            self._follow(evaluator, trajectory, FOLLOWING * request.work)
+        followed = min(evaluator.work, FOLLOWING * request.work)
+        return evaluator.conclude(request.channels, work=request.work - followed)
 
     def _judge_large_grid(
         self, steps: Sequence[PlacedStep], traits: NetworkTraits
     ) -> RolloutFindings:
-        """Take the longest rollout for which there is time."""
+        """Take the longest rollout that the budget allows."""
         request, history = self._request, self._request.spacing.history
-        following_s = request.within_s * 2 / 3
-        extent = affordable_extent(steps, self._predict, traits, max(following_s, request.long_s))
-        region, began = extent.region, time.monotonic()
+        following = FOLLOWING * request.work
+        extent = affordable_extent(steps, self._predict, traits, max(following, request.long_work))
+        region = extent.region
         if region.is_whole:
-            all_s = extent.step_s * length_of(steps)
-            restarts = further_starts(steps) if COMPARED * all_s < following_s else []
+            of_all = extent.step_work * length_of(steps)
+            restarts = further_starts(steps) if COMPARED * of_all < following else []
             evaluator = self._evaluator(self._predict, steps, restarts)
-            planned = steps if all_s < following_s else extent.steps
-            beyond_s = request.within_s / 3
+            planned = steps if of_all < following else extent.steps
+            beyond = request.work - following
         else:
             self._where = region.describe(request.preview.axes)
             self._preview = replace(self._preview, corner=[own.start for own in region.scored])
@@ -175,14 +168,12 @@ class _Rollouts:
             planned = [
                 s._replace(arrays=region.crop(s.arrays, region.scored)) for s in extent.steps
             ]
-            beyond_s = 0.0
+            beyond = 0.0
             evaluator.note(IN_REGION.format(self._where, "x".join(map(str, region.grid))))
-        allowed_s = max(following_s, MISJUDGED * extent.expected_s)
-        self._follow(evaluator, planned, _Deadline(began + allowed_s))
+        self._follow(evaluator, planned, math.inf)
         if length_of(planned) < min(length_of(steps), LONG):
-            evaluator.note_lack_of_time()
-        beyond_s = beyond_s if beyond_s > extent.step_s else 0.0
-        return evaluator.conclude(request.channels, clock=_Deadline(time.monotonic() + beyond_s))
+            evaluator.note(OUT_OF_WORK)
+        return evaluator.conclude(request.channels, work=beyond)
 
     def _evaluator(
         self,
@@ -203,33 +194,34 @@ class _Rollouts:
         )
 
     def _follow(
-        self, evaluator: RolloutEvaluator, steps: Sequence[PlacedStep], deadline: _Deadline
+        self, evaluator: RolloutEvaluator, steps: Sequence[PlacedStep], most_work: float
     ) -> None:
         """The steps of the very first sample are always taken."""
-        is_first = not self._calls
-        has_time = is_first or deadline.left_s() > 0
-        is_filmed = self._film is None
+        is_first = self._film is None
+        goes_on = True
         for step in steps:
-            if not (has_time or self._request.is_final):
+            limit = math.inf if is_first and step.sample is steps[0].sample else most_work
+            if goes_on and evaluator.work >= limit:
+                goes_on = False
+                if step is not steps[0]:
+                    evaluator.note(OUT_OF_WORK)
+            if not (goes_on or self._request.is_final):
                 return
             inputs = dict(fetched(without_context(step.arrays)))
             truth = inputs.pop(TARGET)
             evaluator.observe(inputs, truth, step.trajectory, step.position)
-            if not has_time:
+            if not goes_on:
                 continue
             cells = self._request.weights.of(step.sample.box, {**inputs, TARGET: truth}, TARGET)
-            clock = NO_LIMIT if is_first and step.sample is steps[0].sample else deadline
             scored = evaluator.follow(
-                inputs, truth, step.trajectory, step.position, cells=cells, clock=clock
+                inputs, truth, step.trajectory, step.position, cells=cells, most_work=limit
             )
-            if scored and is_filmed:
+            if scored and is_first:
                 self._add_to_film(scored[0], step)
             if scored and (step.is_last or step is steps[-1]):
                 time_s = step.sample.time_s if step.is_last else np.nan
                 self._offer_picture(scored[0], Origin.of(step.sample)._replace(time_s=time_s))
-            has_time = bool(scored) and (clock is NO_LIMIT or deadline.left_s() > 0)
-            if not has_time and step is not steps[-1]:
-                evaluator.note_lack_of_time()
+            goes_on = bool(scored)
 
     def _add_to_film(self, scored: Scored, step: PlacedStep) -> None:
         if self._film is None:

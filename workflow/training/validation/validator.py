@@ -42,6 +42,7 @@ from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.membership.learner_group import LearnerGroup
+from workflow.training.validation import work_budget
 from workflow.training.validation.baselines import BaselineMonitor
 from workflow.training.validation.held_out import HeldOutWindows, rotate
 from workflow.training.validation.new_outputs import (
@@ -51,6 +52,7 @@ from workflow.training.validation.new_outputs import (
     is_harder,
     samples_of,
 )
+from workflow.training.validation.optional import FailureLog, OptionalRequest
 from workflow.training.validation.previews import FieldPreview, Pictures, Previews
 from workflow.training.validation.rollout_monitor import RolloutMonitor
 from workflow.training.validation.rollouts import RolloutResult
@@ -71,6 +73,7 @@ EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
 INLINE_BYTES = 100_000
 UNIT_MOMENTS = "units/"  # prefix in the state
 DRIFT = 0.1  # see `ScoreScale.drift`; losses in units that differ by more are not comparable
+PICTURES, BASELINES = "The pictures and rollouts", "The comparison with the baselines"
 
 log = logging.getLogger(__name__)
 
@@ -157,8 +160,12 @@ class Validator:
         self.previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames, config.baselines)
         self.rollouts = RolloutMonitor(model, journal, history)
+        self._model = ModelAttributes(model)
+        self._previewed = 0  # the step of the last preview
+        self._began_at = time.monotonic()
+        self._failures = FailureLog()
         self.new_outputs = NewOutputs(journal)
-        has_target = ModelAttributes(model).declared_cloud is None and bool(fields)
+        has_target = self._model.declared_cloud is None and bool(fields)
         self.new_outputs.is_possible = has_target and supports(learner, PredictingLearner)
         self.remedy = ""
         self.spans = self.baselines.spans
@@ -217,13 +224,15 @@ class Validator:
         if self.baselines.due():
             comparison = self.baselines.request(self.windows, normalisation)
             if comparison is not None:
-                take = partial(self.baselines.recorder(comparison), step)
-                learners.validate(node, comparison.method, executor.keep(comparison), take=take)
+                take = self._failures.guard(partial(self.baselines.recorder(comparison), step))
+                kept = executor.keep(OptionalRequest(comparison, BASELINES))
+                learners.validate(node, comparison.method, kept, take=take)
         if self.previews.due():
-            preview = self._preview_request(normalisation, self.rollouts.periodic_limit_s())
-            method = self.previews.method
-            record = partial(self._record_preview, step)
-            learners.validate(node, method, executor.keep(preview), kind="preview", take=record)
+            steps, self._previewed = step - self._previewed, step
+            preview = self._preview_request(normalisation, steps, work_budget.PERIODIC)
+            kept = executor.keep(OptionalRequest(preview, PICTURES))
+            take = self._failures.guard(partial(self._record_preview, step))
+            learners.validate(node, self.previews.method, kept, kind="preview", take=take)
 
     def score_new_outputs(
         self,
@@ -239,15 +248,14 @@ class Validator:
         if not self.new_outputs.is_possible or learners.initial_state is None:
             return
         for iteration in untrained:
-            if not self.new_outputs.is_due(iteration, is_among_last=are_last):
+            if not self.new_outputs.is_due(iteration, step, is_among_last=are_last):
                 continue
-            began = time.monotonic()
             nodes = learners.evaluators()
             boxes = samples_of(executor, iteration)
             request = self._new_output_request(boxes, iteration.position, moments)
             if request is not None and nodes:
-                kept = executor.keep(request)
-                take = self.new_outputs.recorder(iteration, step, time.monotonic() - began)
+                kept = executor.keep(OptionalRequest(request, BASELINES))
+                take = self._failures.guard(self.new_outputs.recorder(iteration, step))
                 learners.validate(nodes[-1], "predict", kept, kind="new output", take=take)
 
     def _new_output_request(
@@ -352,21 +360,25 @@ class Validator:
         }
         comparison = self.baselines.request(self.windows, normalisation, complete=True)
         if comparison is not None:
-            calls["scores"] = call(comparison.method, executor.keep(comparison))
+            kept = executor.keep(OptionalRequest(comparison, BASELINES))
+            calls["scores"] = call(comparison.method, kept)
         if self.previews.method:
             can_use_best = self._rolls_out and self.baselines.takes_state(self.previews.method)
             if best is not None and (best.step == step or not can_use_best):
                 best = None
-            limit_s = self.rollouts.final_limit_s(within_s / 4)
-            long_s = self.rollouts.long_limit_s() if self.windows.whole and not in_haste else 0.0
             preview = self._preview_request(
-                self.normalisation(best.moments if best else moments), limit_s, long_s=long_s
+                self.normalisation(best.moments if best else moments),
+                0 if in_haste else step,
+                work_budget.FINAL,
+                long_share=None if in_haste else work_budget.LONG,
             )
-            within_s += 2 * long_s
+            if not in_haste:  # this timeout is for a frozen learner, and no limit of the rollouts
+                within_s += time.monotonic() - self._began_at
             state = [executor.keep(best.state)] if best else []
             if learners is not None:  # it takes longer than any earlier call
                 call = partial(call, kind="final preview")
-            calls["preview"] = call(self.previews.method, executor.keep(preview), *state)
+            kept = executor.keep(OptionalRequest(preview, PICTURES))
+            calls["preview"] = call(self.previews.method, kept, *state)
         try:
             results = gather_results(executor, calls, within_s=within_s)
         except Exception:  # `validate` has registered the call, so its handler gets the error too
@@ -375,6 +387,7 @@ class Validator:
             return {}
         if "first" not in results or "last" not in results:
             return {}
+        results = {name: r for name, r in results.items() if not self._failures.has_failed(r)}
         if "pass" in results:
             self._recorder(step, moments)(results["pass"], results["last"])
         self.baselines.conclude(step, comparison, results.get("scores"))
@@ -408,22 +421,32 @@ class Validator:
         }
 
     def _preview_request(
-        self, normalisation: Normalisation, within_s: float, *, long_s: float | None = None
+        self,
+        normalisation: Normalisation,
+        steps: int,
+        share: work_budget.Share,
+        long_share: work_budget.Share | None = None,
     ) -> Deferred:
         """Return the request for pictures. Those of a next-step model come with its rollouts.
 
-        Only the final one has a `long_s`; see `RolloutRequest`.
+        They get shares of the work of so many training `steps`; see `RolloutRequest`.
         """
         preview = self.previews.request(self.windows, normalisation)
         samples = (self.windows.whole or self.windows).samples()
         if not (self._rolls_out and samples and isinstance(preview, FieldPreview)):
             return preview
+        training = work_budget.TrainingWork(
+            self.windows.batch_size, self.windows.history, self._model.parameter_count
+        )
+        allowed = partial(training.allowed, steps=steps, sample=self.windows.newest().samples[0])
+        is_final = share is work_budget.FINAL
         request = self.rollouts.request(
-            samples, preview, self.baselines.weights(), within_s, is_final=long_s is not None
+            samples, preview, self.baselines.weights(), allowed(share), is_final=is_final
         )
         if self.windows.whole is None:
             return request
-        return replace(request, traits=self.rollouts.traits(), long_s=long_s or 0.0)
+        long_work = allowed(long_share) if long_share else 0.0
+        return replace(request, traits=self.rollouts.traits(), long_work=long_work)
 
     def _record_preview(
         self, step: int, result: Pictures | RolloutResult, best_step: int | None = None

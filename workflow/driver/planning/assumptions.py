@@ -1,0 +1,40 @@
+"""Collect what a config assumes about its fields, so that the run can check it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from transforms.fields import Coarsen, Crop, Patch, autoregressive_stage
+from workflow.abilities.model_abilities import ModelAttributes
+from workflow.config.loader import Config
+from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
+from workflow.ingest.assumptions import Assumptions
+from workflow.protocols import Transform
+
+
+def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) -> Assumptions:
+    """Return those that the readers' frames can show.
+
+    Raises:
+        ConfigError: The model conserves the integral of a part of the domain.
+    """
+    attributes = ModelAttributes(model)
+    step, layout = autoregressive_stage(chain), config.source.layout
+    declared = layout.static_records() if layout and step and step.history else set()
+    static = [record for record in (step.given if step else ()) if record in declared]
+    later = chains.after_window(chain)
+    if attributes.conserved and any(isinstance(stage, Crop | Patch) for stage in later):
+        raise ConfigError(
+            "learners.model.conserved is for a closed domain, but a transform after NextStep cuts "
+            "it. Move Patch to replay.augment, or Crop before NextStep, or remove the setting."
+        )
+    if chains.has_mesh(chain) or any(isinstance(one, Crop | Patch | Coarsen) for one in later):
+        return Assumptions(static=static)  # the model's grid is not that of the frames
+    return Assumptions(
+        periodic=attributes.periodic or False,
+        conserved=attributes.conserved or (),
+        repeated=attributes.repeated or (),
+        cell_sizes=attributes.cell_sizes,
+        static=static,
+    )
