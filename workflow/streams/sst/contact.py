@@ -94,10 +94,9 @@ def read_contact(path: Path | str) -> tuple[Contact | None, str]:
         return None, "there is no contact file: the writer has not started, or writes elsewhere"
     except IsADirectoryError:
         return None, f"{file} is a folder, not an SST contact file; try engine bp5"
-    except PermissionError:
-        return None, f"the contact file is private; its writer can share it with {SHARE}=1"
     except OSError as e:
-        return None, f"the contact file cannot be read: {e.strerror}"
+        hint = f"; its writer can share it with {SHARE}=1" if isinstance(e, PermissionError) else ""
+        return None, f"the contact file cannot be read: {e.strerror}{hint}"
     text = content.decode("ascii", "replace")
     if wrong := contact_problem(text):
         return None, f"{file} is not a valid contact file: {wrong}"
