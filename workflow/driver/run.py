@@ -18,7 +18,7 @@ from workflow.driver.checkpoints.checkpointer import (
     Checkpointer,
     checkpoint_metadata,
 )
-from workflow.driver.checkpoints.divergence import CheckpointValidation, find_divergence
+from workflow.driver.checkpoints.divergence import AS_TRAINED, CheckpointValidation, find_divergence
 from workflow.driver.checkpoints.ending import Ending, attempt
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.checks.study import check_study
@@ -109,7 +109,10 @@ class Run(BaseRun):
     def divergence(self) -> dict[str, Any] | None:
         if self.checkpointer is None:  # training has not begun
             return None
-        losses = self.losses or self._losses_after_failure()
+        if self.losses:
+            losses = {**self.losses, AS_TRAINED: self.validator.last_as_trained}
+        else:
+            losses = self._losses_after_failure()
         return find_divergence(losses, self.folder, self.training.steps)
 
     def _losses_after_failure(self) -> dict[str, dict[str, float]]:

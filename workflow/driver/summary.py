@@ -22,7 +22,6 @@ from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_m
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.membership.learner_group import LearnerMember
-from workflow.training.validation.scoring import AS_TRAINED
 from workflow.types import Key, StreamState
 from workflow.utils.warning_spool import UNLISTED
 
@@ -89,7 +88,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     _warn_of_unreached_limit(run)
     wall_s = time.time() - run.began
     training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
-    losses = {name: terms for name, terms in run.losses.items() if name != AS_TRAINED}
+    losses = run.losses
     agreed = Counter(run.digests.values()).most_common(1)
     steps = training.steps if training else 0
     samples = training.feed.pacing.samples if training else 0

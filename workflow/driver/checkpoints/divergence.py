@@ -22,11 +22,12 @@ from workflow.state.checkpoint import (
 )
 from workflow.state.divergence import DIVERGED_FACTOR, WORSENED_FACTOR, has_risen
 from workflow.training.membership.learner_group import LearnerGroup
-from workflow.training.validation.scoring import AS_TRAINED, Terms, WindowLosses
+from workflow.training.validation.scoring import Terms, WindowLosses
 from workflow.training.validation.validator import Validator, share_losses
 from workflow.types import Array
 
 LOSS = "held_out_loss"  # key of checkpoint.json
+AS_TRAINED = "last as trained"  # beside "first" and "last": the latter in the units of training
 FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 

@@ -27,7 +27,6 @@ from workflow.windows.steps import single_step
 Arrays = Mapping[str, Array]
 Terms = dict[str, float]  # loss terms by name, including "total"
 
-AS_TRAINED = "last as trained"  # beside "first" and "last": the latter in the units of training
 PART = "|"  # many or stored samples of a window are evaluated in parts "<window>|<index>"
 
 

@@ -57,7 +57,6 @@ from workflow.training.validation.previews import FieldPreview, Pictures, Previe
 from workflow.training.validation.rollout_monitor import RolloutMonitor
 from workflow.training.validation.rollouts import RolloutResult
 from workflow.training.validation.scoring import (
-    AS_TRAINED,
     LossRequest,
     Normalisation,
     Terms,
@@ -115,6 +114,7 @@ class Validator:
         trained: Recognises the training samples.
         busy_s: Learner time spent on the passes.
         has_scale: Whether the losses so far were on the scale of the validation samples.
+        last_as_trained: The final losses in the units of training.
     """
 
     def __init__(
@@ -175,6 +175,7 @@ class Validator:
         self._completed = 0
         self.trained = TrainedFrames()
         self.has_scale = False
+        self.last_as_trained: Terms = {}
         self._scored = 0  # samples in the final losses
         self._warned_of_overlap = False
         self._units = (
@@ -345,8 +346,8 @@ class Validator:
             in_haste: Whether a signal has asked the run to stop.
 
         Returns:
-            The losses of the "first" and the "last" weights on all samples, and `AS_TRAINED`, or {}
-            if the learner failed or was too slow.
+            The losses of the "first" and the "last" weights on all samples, or {} if the learner
+            failed or was too slow.
         """
         if not self.can_validate(moments):
             return {}
@@ -395,11 +396,8 @@ class Validator:
         if "preview" in results:
             self._record_preview(step, results["preview"], best.step if best else None)
         self._scored = results["last"].count
-        return {
-            "first": results["first"].mean(),
-            "last": results["last"].mean(),
-            AS_TRAINED: results["last"].mean_as_trained(),
-        }
+        self.last_as_trained = results["last"].mean_as_trained()
+        return {"first": results["first"].mean(), "last": results["last"].mean()}
 
     def scores(self, steps: int) -> dict[str, Any]:
         """Return the entries of summary.json on baselines. The least optimistic one leads."""
