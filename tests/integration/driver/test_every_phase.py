@@ -28,7 +28,7 @@ SHORT = (
     "learners.model.network.width=2",
     "learners.model.network.reach=3",
     "learners.threads=1",
-    "learners.checkpoint_every=8",
+    "learners.checkpoint_every=4",
     "replay.batches_per_sample=1",
     f"limits.steps_after_end={AFTER_END}",
 )
@@ -41,7 +41,8 @@ IN_CI = {
 
 def table():
     axes = SIDES, ("files", "live"), ("SIGTERM", "SIGKILL"), PHASES, ("inline", "ray")
-    for case in itertools.product(*axes):
+    busy = itertools.product(["patches"], ("files", "live"), ["SIGKILL"], PHASES, ["busy"])
+    for case in (*itertools.product(*axes), *busy):
         marker = pytest.mark.slow if case in IN_CI else pytest.mark.release
         yield pytest.param(*case, marks=marker, id="-".join(case).replace(" ", "_"))
 
@@ -78,7 +79,7 @@ def solver(grid, gate):
 def strike(name, phase, *arguments):
     """Return the arguments of the command that continues the struck run."""
     command = [sys.executable, struck_run.__file__, name, phase, *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
     assert done.returncode == (130 if name == "SIGTERM" else -signal.SIGKILL), done.stderr
     if name == "SIGTERM" and phase != FINAL:
         words = shlex.split(re.search("^to resume +(.*)", done.stdout, re.MULTILINE)[1])
@@ -93,11 +94,14 @@ def test_a_resume_reaches_the_planned_last_step(
     monkeypatch.chdir(tmp_path)
     config = config_for(grid)
     arguments = [config, *SHORT, "--out", "run"]
-    if where == "inline":
-        arguments.append("--inline")
-    else:
+    if where == "ray":
         request.getfixturevalue("ray_session")
+    else:
+        arguments.append("--inline")
     with ExitStack() as stack:
+        for _ in os.sched_getaffinity(0) if where == "busy" else ():
+            loop = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+            stack.callback(loop.kill)
         if source == "live":
             stack.enter_context(solver(grid, "gate" if phase == DURING else os.curdir))
             arguments.insert(1, "source.contact=wave.sst")
