@@ -25,10 +25,12 @@ def strike(number, training):
 
 def is_reached(run, phase):
     """A kill can be resumed only once a checkpoint of its phase is on disk."""
+    run.checkpointer.wait()  # or a short phase could pass during the write
     saved = [read_metadata(path)["step"] for path in list_checkpoints(run.folder)[:1]]
     pacing = run.feed.pacing
     if phase == "during the stream":
-        return bool(saved) and not run.ingest.over()
+        has_more_data = bool(run.ingest.ready) or not run.ingest.over()
+        return bool(saved) and has_more_data
     end = pacing.owed - pacing.after_end
     return phase == "after the end" and pacing.has_ended and bool(saved) and saved[0] > end
 
