@@ -23,6 +23,7 @@ from learners.networks import infer
 BUFFER = "billow_range"  # (3, channels): the least and greatest values, and batches since a rollout
 FADING = 1e-3  # of the range per batch, because the normalisation changes
 MARGIN, LOST_MARGIN = 0.15, 0.45  # in widths of the range: allowed, and where a rollout ends
+ROUNDING = torch.finfo(torch.float32).eps
 STEPS_PER_BATCH = 15  # of a free rollout, on average
 TRAINED_STATES, TRAINED_STEPS = 4, 4
 GROWTH_BLOCKS = 8  # of a rollout, whose means must all rise for a field to be growing
@@ -121,5 +122,6 @@ class FreeRollout:
 
     def _excess(self, state: Tensor, margin: float) -> Tensor:
         low, high = (end.reshape(-1, *[1] * (state.ndim - 2)) for end in (self.low, self.high))
-        frame, room = self._newest(state), margin * (high - low)
-        return frame - frame.clamp(low - room, high + room)
+        frame, width = self._newest(state), high - low
+        has_range = width > ROUNDING * width.max()  # a constant channel sets no scale for an excess
+        return has_range * (frame - frame.clamp(low - margin * width, high + margin * width))

@@ -1,8 +1,9 @@
 """Apply a local network to a large grid tile by tile, with the result of the whole grid.
 
-Each tile has a halo as wide as the network sees; see `workflow.arrays.locality`. Neighbouring tiles
-compute one layer of cells twice. If they disagree there, the network depends on more than its
-neighbourhood, for example on the position or on the whole field's mean, and gets the whole grid.
+Each tile has a halo as wide as the network sees; see `workflow.arrays.locality`. Two checks find a
+network that depends on more than its neighbourhood, which then gets the whole grid. With each set
+of weights, tiles are compared with the whole on reduced grids. In each call, neighbouring tiles
+compute one layer of cells twice.
 """
 
 from __future__ import annotations
@@ -12,15 +13,16 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from learners.networks import seeded_rng
-from workflow.abilities.network_traits import NetworkTraits, declared_by
+from workflow.abilities.network_traits import declared_by
 from workflow.arrays import locality
 from workflow.arrays.locality import Locality, Span
 from workflow.streams.sst.tuning import mapping_large_blocks
@@ -29,10 +31,19 @@ from workflow.types import Array
 log = logging.getLogger(__name__)
 
 TOLERANCE, HALF_TOLERANCE = 1e-4, 3e-2  # of a tile's RMS, in float32 and with autocast
+NOISE = 0.1
 Forward = Callable[[Sequence[Tensor]], Tensor]
 
-# By network and grid, what has last worked, or None if it needs the whole grid.
-_KNOWN = WeakKeyDictionary[nn.Module, dict[tuple[int, ...], list[Locality] | None]]()
+
+class _Tried(NamedTuple):
+    """The `axes` with which tiles were right for the weights of a `checksum`."""
+
+    checksum: float
+    axes: list[Locality]
+
+
+# By network and grid, or None if it needs the whole grid.
+_KNOWN = WeakKeyDictionary[nn.Module, dict[tuple[int, ...], _Tried | None]]()
 
 
 def in_tiles(
@@ -58,10 +69,17 @@ def in_tiles(
         return forward(inputs)
     # A random network must not use up its draws in vain.
     with seeded_rng(0, inputs[0].device), mapping_large_blocks():
-        output = _with_any_reach(tiles, network, known)
+        tried = known[tiles.grid] = _tried(tiles, network, known.get(tiles.grid))
+        spans = tried and locality.divide(tiles.grid, tried.axes)
+        output = tiles.compute(spans) if spans else None
     if output is not None:
         return output
     known[tiles.grid] = None
+    if (tried is None or spans) and _declared_axes(network, tiles.grid):
+        log.warning(
+            "%s sees further than its traits declare, or is random. It gets the whole grid.",
+            type(network).__name__,
+        )
     return forward(inputs)
 
 
@@ -70,32 +88,25 @@ def _is_traced(inputs: Sequence[Tensor]) -> bool:
     return bool(is_recorded or torch.overrides.has_torch_function(inputs))
 
 
-def _with_any_reach(
-    tiles: _Tiles, network: nn.Module, known: dict[tuple[int, ...], Any]
-) -> Tensor | None:
-    """Training can widen a measured reach, so one that fails is measured again."""
-    traits = declared_by(network)
-    if traits is not None and traits.reach is not None:
-        return _with_declared_reach(tiles, traits, traits.reach, type(network).__name__)
+def _tried(tiles: _Tiles, network: nn.Module, earlier: _Tried | None) -> _Tried | None:
+    """Return how the network may be divided. Training can widen its reach."""
+    checksum = math.fsum(float(p.abs().sum()) for p in network.parameters() if not is_lazy(p))
+    if earlier is not None and earlier.checksum == checksum:
+        return earlier
     with suppress(Exception):  # a network for one grid refuses others in its own way
-        if tiles.grid in known and (output := tiles.compute(known[tiles.grid])) is not None:
-            return output
-        measured = known[tiles.grid] = tiles.measure()
-        return tiles.compute(measured)
+        axes = _declared_axes(network, tiles.grid) or tiles.measure()
+        is_divided = locality.divide(tiles.grid, axes) is not None
+        if not is_divided or all(map(tiles.equals_whole, locality.trials(tiles.grid, axes))):
+            return _Tried(checksum, axes)
     return None
 
 
-def _with_declared_reach(
-    tiles: _Tiles, traits: NetworkTraits, reach: float, name: str
-) -> Tensor | None:
-    wraps = traits.periodic_axes(len(tiles.grid))
-    axes = [Locality(reach, traits.stride, flag or traits.periodic is None) for flag in wraps]
-    output = tiles.compute(axes)
-    if output is None and locality.divide(tiles.grid, axes):
-        log.warning(
-            "%s sees further than its traits declare, or is random. It gets the whole grid.", name
-        )
-    return output
+def _declared_axes(network: nn.Module, grid: Sequence[int]) -> list[Locality] | None:
+    traits = declared_by(network)
+    if traits is None or traits.reach is None:
+        return None
+    may_wrap = (flag or traits.periodic is None for flag in traits.periodic_axes(len(grid)))
+    return [Locality(traits.reach, traits.stride, flag) for flag in may_wrap]
 
 
 class _Tiles:
@@ -123,11 +134,21 @@ class _Tiles:
 
         return locality.measure(function, crop, self.grid)
 
-    def compute(self, axes: Sequence[Locality]) -> Tensor | None:
-        """Return the output, or None if the grid is too small or two tiles disagree."""
-        spans = locality.divide(self.grid, axes)
-        if spans is None:
-            return None
+    def equals_whole(self, spans: Sequence[Sequence[Span]]) -> bool:
+        """Return whether these tiles give the result of the grid that they cover."""
+        parts = self._cut(0, [np.arange(own[-1].last) for own in spans])
+        for part in parts:  # a field at rest would hide where values come from
+            part += NOISE * (part.abs() + 1) * torch.rand_like(part) * (part.ndim == self._axes)
+        tiled = _Tiles(self._forward, parts, self._tolerance).compute(spans)
+        whole = self._forward(parts)
+        if tiled is None or tiled.shape != whole.shape:
+            return False
+        whole = whole.nan_to_num()
+        errors = tiled.nan_to_num_().sub_(whole).abs_()
+        return float(errors.max()) <= self._tolerance * float(whole.abs().max())
+
+    def compute(self, spans: Sequence[Sequence[Span]]) -> Tensor | None:
+        """Return the output, or None if two tiles disagree."""
         output = None
         samples = len(self._inputs[0])
         for sample, tile in itertools.product(range(samples), itertools.product(*spans)):

@@ -7,7 +7,8 @@ multiple of the coarsest. All lengths count the cells of that one.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -108,6 +109,23 @@ def _with_halo(first: int, last: int, length: int, axis: Locality) -> Array:
     cells = cells % length if axis.may_wrap else cells.clip(0, length - 1)
     cells = refined(np.unique(cells // axis.stride), axis.stride)
     return cells[cells < length]
+
+
+def trials(grid: Sequence[int], axes: Sequence[Locality]) -> Iterator[list[list[Span]]]:
+    """Yield divisions of grids that are small enough to compare their tiles with the whole.
+
+    Each has all cells of one axis, and is cut along that one. The tiles at the walls are as thin as
+    possible, so that they lack whatever a wall takes from elsewhere.
+    """
+    across = max(grid) if math.prod(grid) <= MOST_CELLS else TRIAL_GRIDS[len(grid)][1]
+    for i, (length, axis) in enumerate(zip(grid, axes, strict=True)):
+        if length <= 4 * axis.halo:
+            continue
+        cuts = [0, axis.halo, length // 2, length - axis.halo]
+        ends = pairwise([*(int(cut) // axis.stride * axis.stride for cut in cuts), length])
+        spans = [[Span(np.arange(min(n, across)), 0, min(n, across))] for n in grid]
+        spans[i] = [Span(_with_halo(a, b, length, axis), a, b) for a, b in ends]
+        yield spans
 
 
 def measure(

@@ -23,6 +23,7 @@ from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs import self_test
 from workflow.jobs.plugin_files import code_to_upload, plugin_modules
+from workflow.utils.control_groups import usable_cores
 from workflow.utils.install import install_command
 
 EXAMPLES = """examples:
@@ -99,7 +100,7 @@ def report(config: Config | None = None, folder: Path = Path()) -> int:
     """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     checks: list[tuple[str, Callable[[], str], bool]] = [
         ("python", lambda: sys.version.split()[0], True),
-        ("processors", lambda: f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable", True),
+        ("processors", lambda: f"{usable_cores()} of {os.cpu_count()} usable", True),
         ("shared memory", self_test.shared_memory, True),
         ("packages", _packages, True),
         ("SST self-stream", partial(_self_stream, folder), True),

@@ -15,6 +15,7 @@ from pydantic import (
     AfterValidator,
     BeforeValidator,
     Field,
+    TypeAdapter,
     model_validator,
 )
 
@@ -51,6 +52,14 @@ def as_number(value: object) -> float | None:
     return number if isinstance(number, int | float) and math.isfinite(number) else None
 
 
+def advice_on_commas(values: Sequence[object]) -> str:
+    """Return a sentence to append if a value would be a number without its commas, or nothing."""
+    for value in values:
+        if isinstance(value, str) and "," in value and as_number(value.replace(",", "")):
+            return f" {value!r} has a comma, which makes it text. Write 1200 or 1.2, not 1,200."
+    return ""
+
+
 def _numbers(values: Sequence[object]) -> list[float]:
     return [number for number in map(as_number, values) if number is not None]
 
@@ -71,6 +80,7 @@ def _anchor_files(words: list[str]) -> list[str]:
 
 
 ParameterValue = Annotated[bool | int | float | str, BeforeValidator(_parameter_value)]
+MEMBERS = TypeAdapter(list[dict[Name, ParameterValue]])
 Command = Annotated[list[Text], BeforeValidator(_split_command), AfterValidator(_anchor_files)]
 
 
@@ -138,7 +148,15 @@ def _check_members(given: Any) -> Any:
             )
     for name in given[0]:
         _check_quoted([member[name] for member in given], f"'{name}' of member")
-    return given
+    return MEMBERS.validate_python([_without_padding(member) for member in given])
+
+
+def _without_padding(member: dict[Any, Any]) -> dict[Any, Any]:
+    """The header of a CSV file can have spaces and a byte order mark."""
+    own = {str(name).strip(" \t\N{BYTE ORDER MARK}"): value for name, value in member.items()}
+    if len(own) < len(member):
+        raise ValueError(f"{show([*member])} names a parameter twice")
+    return own
 
 
 def _check_design(given: Any) -> Any:

@@ -32,6 +32,7 @@ from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import Hosting, StreamState
 from workflow.utils.backoff import SEARCH_S, Backoff
+from workflow.utils.control_groups import usable_cores
 from workflow.utils.processes import PYTHON, python_environment, user_environment
 
 log = logging.getLogger(__name__)
@@ -186,7 +187,7 @@ class ProcessAttempt:
     def _hosting(self, producer: Mapping[str, Any]) -> Hosting:
         """Ranks get processes of their own unless they would share a single core."""
         is_local = not self._ensemble.launcher and producer.get("hosts", 1) == 1
-        cores = len(os.sched_getaffinity(0)) / self._ensemble.concurrency
+        cores = usable_cores() / self._ensemble.concurrency
         return Hosting.INLINE if is_local and cores <= 1 else Hosting.PROCESSES
 
     def unstarted_s(self) -> float:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from workflow.config.ensemble import EnsembleConfig, as_number
+from workflow.config.ensemble import EnsembleConfig, advice_on_commas, as_number
 from workflow.config.loader import Config
 from workflow.ensemble.arguments import PARAMETERS, Arguments
 from workflow.ensemble.design import Design
@@ -63,6 +63,7 @@ def _check_cells(config: Config, ensemble: EnsembleConfig) -> None:
             raise ConfigError(
                 f"source.ensemble: {owner} {bad[0]} has {name}: {values[bad[0]]!r}, which is no "
                 "finite number, but Parameters gives it to the model. Correct that value."
+                + advice_on_commas([values[bad[0]]])
             )
 
 

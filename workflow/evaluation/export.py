@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -24,6 +23,7 @@ from workflow.evaluation.validation_loss import validation_losses
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
 from workflow.types import Array
 from workflow.utils.commands import spelled
+from workflow.utils.control_groups import usable_cores
 from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
 from workflow.windows.steps import single_step
@@ -182,7 +182,7 @@ def export_contents(
         loss=loss,
     )
     encoded = dict(exporter.initial)
-    workers = 1 if options.inline else min(options.parts, len(os.sched_getaffinity(0)))
+    workers = 1 if options.inline else min(options.parts, usable_cores())
     if jobs := exporter.jobs(workers):
         size_bytes = sum(array.nbytes for array in arrays.values())
         with closing(_executor(len(jobs), size_bytes)) as executor, Progress(plain=False) as screen:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,6 +41,7 @@ from workflow.state.source_facts import (
     stored_extremes,
 )
 from workflow.types import Sample
+from workflow.utils.control_groups import usable_cores
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +191,7 @@ def load_export(path: Path, trust: Sequence[str]) -> ExportedModel:
     """Load a file of `billow export`, which may import the packages in `trust`."""
     from learners.deploy.predictor import Predictor
 
-    threads = len(os.sched_getaffinity(0))
+    threads = usable_cores()
     predictor = Predictor(path=path, trust=tuple(trust), threads=threads, draws=1)
     config = source_config(predictor.about, path.stem)
     return ExportedModel(checkpoint=path, config=config, predictor=predictor)

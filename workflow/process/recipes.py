@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,10 +18,11 @@ from workflow.abilities.transform_abilities import HasScale, NormalisesByChannel
 from workflow.arrays import scans, stored
 from workflow.protocols import Normaliser
 from workflow.types import Array, Batch
+from workflow.utils.control_groups import usable_cores
 
 KERNEL_VALUES = 2**18  # in an array, from which it pays to load the compiled loop
 THREAD_BYTES = 2**23  # of an array, for each thread that fills it
-MAX_THREADS = min(4, os.cpu_count() or 1)
+MAX_THREADS = min(4, usable_cores())
 
 Scale = tuple[Array, Array]  # the mean and the standard deviation, float64, shaped to broadcast
 

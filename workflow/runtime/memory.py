@@ -6,11 +6,11 @@ import math
 import os
 import shutil
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import psutil
 
+from workflow.utils.control_groups import memory_limits
 from workflow.utils.limits import largest_store_bytes
 
 if TYPE_CHECKING:
@@ -19,34 +19,17 @@ if TYPE_CHECKING:
 MIB = 2**20
 REPLAY_SHARE = 0.4  # of a node's memory, for stored frames unless replay.memory_mb is set
 SIMULATION_SHARE = 0.05  # of a simulation node's memory, for frames on their way to replay
-CGROUPS = Path("/sys/fs/cgroup")
 
 
 def node_bytes() -> int:
     """Return the memory of this machine, or the lower limit of its container or Slurm job."""
-    limits = [psutil.virtual_memory().total, *_cgroup_limits()]
+    limits = [psutil.virtual_memory().total, *memory_limits()]
     with suppress(KeyError, ValueError):
         limits.append(int(os.environ["SLURM_MEM_PER_NODE"]) * MIB)
     with suppress(KeyError, ValueError):
         cpus = int(os.environ["SLURM_CPUS_ON_NODE"])
         limits.append(int(os.environ["SLURM_MEM_PER_CPU"]) * cpus * MIB)
     return min(limit for limit in limits if limit > 0)  # Slurm's 0 means all
-
-
-def _cgroup_limits() -> list[int]:
-    """Return the limits of this process's control groups and their parents, version 1 or 2."""
-    files = []
-    with suppress(OSError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, group = line.split(":", 2)
-            name = "memory.limit_in_bytes" if controllers else "memory.max"
-            own = Path(group.lstrip("/"))
-            files += [CGROUPS / controllers / folder / name for folder in (own, *own.parents)]
-    limits = []
-    for file in files:
-        with suppress(OSError, ValueError):  # absent, or "max"
-            limits.append(int(file.read_text()))
-    return limits
 
 
 def replay_budget_mb(config: Config) -> int:

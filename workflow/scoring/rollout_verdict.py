@@ -36,6 +36,13 @@ class HorizonErrors(NamedTuple):
         """The better one."""
         return "persistence" if self.persistence <= self.mean else "the field's mean"
 
+    @property
+    def as_won(self) -> str:
+        """The evidence for a win. Persistence can be better only by chance; see `RETURNED`."""
+        if self.model < self.persistence:
+            return str(self)
+        return f"VRMSE {self.model:.3g}, at a step at which the field is back at its start"
+
     def __str__(self) -> str:
         return f"VRMSE {self.model:.3g} against {min(self.persistence, self.mean):.3g}"
 
@@ -129,7 +136,7 @@ class RolloutVerdict:
             when = "the first step" if loses.steps == 1 else f"step {loses.steps}"
             return f"The model LOSES to {loses.baseline} from {when} ({loses})."
         text = f"The model beats persistence for {counted(beats.steps, 'step')}"
-        text += f", and the mean too ({beats})" if self.version > 1 else f" ({beats})"
+        text += f", and the mean too ({beats.as_won})" if self.version > 1 else f" ({beats})"
         if loses is not None:
             return f"{text}. It LOSES to {loses.baseline} at step {loses.steps} ({loses})."
         if beats.steps < self.compared_steps:
@@ -138,7 +145,7 @@ class RolloutVerdict:
 
     def _of_recovery(self) -> str:
         last = self.recovers
-        return f"At step {last.steps} it beats {last.baseline} ({last})." if last else ""
+        return f"At step {last.steps} it beats {last.baseline} ({last.as_won})." if last else ""
 
     def _of_range(self) -> str:
         if self.leaves_range:

@@ -6,8 +6,10 @@ are the sample from which the rest of the config follows, as for any file.
 
 from __future__ import annotations
 
+import atexit
 import inspect
 import math
+import os
 import re
 import shutil
 import sys
@@ -31,6 +33,7 @@ from workflow.suggestion.inventory import Inventory, take_inventory
 from workflow.suggestion.layouts.text import flow
 from workflow.types import Array, Member, StreamState
 
+STDOUT, STDERR = 1, 2
 FUNCTION = re.compile(r"[\w./-]+:[\w.]+")
 # Arguments that belong to the method or to the output, and not to the physics.
 NUMERICAL = re.compile(
@@ -115,7 +118,7 @@ def sampled(use: str) -> Iterator[Inventory]:
     """
     with tempfile.TemporaryDirectory(prefix="billow-init-") as folder:
         file = Path(folder, "sample.bp5")
-        with redirect_stdout(sys.stderr):  # the config is printed to stdout
+        with _printing_to_stderr():
             study, has_ended = _first_that_works(_study_of(plugins.with_module_name(use)), file)
         found = take_inventory(file)
         found.recording = replace(found.recording, finished=has_ended)
@@ -123,6 +126,26 @@ def sampled(use: str) -> Iterator[Inventory]:
         found.section = study.section()
         found.warnings = study.warnings()
         yield found
+
+
+@contextmanager
+def _printing_to_stderr() -> Iterator[None]:
+    """Keep standard output for the config, also against compiled code and child processes."""
+    original = os.dup(STDOUT)
+    os.dup2(STDERR, STDOUT)
+    try:
+        with redirect_stdout(sys.stderr):
+            yield
+    finally:
+        os.dup2(original, STDOUT)
+        os.close(original)
+        atexit.register(_divert_output)
+
+
+def _divert_output() -> None:
+    """C and Fortran empty their buffers only after Python has ended."""
+    sys.stdout.flush()
+    os.dup2(STDERR, STDOUT)
 
 
 def _study_of(use: str) -> Study:

@@ -8,6 +8,7 @@ from torch import nn
 
 import billow
 from learners.supervised import Supervised
+from learners.supervision.tiles import in_tiles
 from learners.unet import UNet
 from workflow.arrays import locality
 
@@ -144,6 +145,47 @@ def test_any_other_network_gives_the_result_of_the_whole_grid(function):
     assert_equal(tiled, whole)
 
 
+def replaced(x, where, values):
+    x = x.clone()
+    x[..., *where] = values
+    return x
+
+
+ALL = slice(None)
+FAR_EFFECTS = {
+    "a recycled inflow": lambda x: replaced(x, (0,), x[..., -20]),
+    "an outflow fed from the inlet": lambda x: replaced(x, (-1, ALL), x[..., 15, :]),
+    "a wall at its own mean": lambda x: replaced(x, (0,), x[..., 0].mean()),
+    "a mirrored wall": lambda x: replaced(x, (0,), x[..., 0].flip(-1)),
+    "a sponge": lambda x: replaced(x, (slice(140, 145),), 0),
+    "an obstacle": lambda x: replaced(x, (slice(100, 104), slice(120, 124)), 0),
+}
+
+
+@pytest.mark.parametrize("reach", [None, 1], ids=["measured", "declared"])
+@pytest.mark.parametrize("name", FAR_EFFECTS)
+def test_an_effect_that_no_seam_shows_is_found(name, reach):
+    network = Around(FAR_EFFECTS[name])
+    network.traits = billow.NetworkTraits(reach=reach)
+    assert_equal(*predictions(network, (1, 2, 132, 152))[:2])
+
+
+@pytest.mark.parametrize("name", [*FAR_EFFECTS][:-1])
+def test_it_is_found_on_a_reduced_grid(name, monkeypatch):
+    monkeypatch.setattr(locality, "MOST_CELLS", 1000)
+    assert_equal(*predictions(Around(FAR_EFFECTS[name]), (1, 2, 132, 152))[:2])
+
+
+def test_it_is_found_once_training_has_switched_it_on():
+    network = Around(lambda x: replaced(x, (0,), x[..., 0] + network.gate * x[..., -20]))
+    network.gate = nn.Parameter(torch.zeros(()))
+    inputs = [torch.randn(1, 2, 132, 152)]
+    with torch.no_grad():
+        for gate in (0, 1):
+            network.gate.fill_(gate)
+            assert_equal(in_tiles(lambda x: network(*x), network.eval(), inputs), network(*inputs))
+
+
 def test_a_random_network_repeats_its_draws_for_a_seed():
     model = Supervised(network=Around(lambda x: x + torch.randn_like(x)))
     network, drawn = model.build().eval(), []
@@ -161,8 +203,9 @@ def test_a_field_at_rest_does_not_mislead_the_measurement(is_local):
     network, sizes = model.build().eval(), []
     state = {"input": torch.ones(1, 2, 132, 152)}
     whole = model.predict(network, state)["target"].detach()
-    network.register_forward_pre_hook(lambda _, x: sizes.append(x[0].shape[2:]))
     with torch.no_grad():
+        assert_equal(model.predict(network, state)["target"], whole)
+        network.register_forward_pre_hook(lambda _, x: sizes.append(x[0].shape[2:]))
         assert_equal(model.predict(network, state)["target"], whole)
     assert ((132, 152) in sizes) != is_local
 

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 
 import billow
 from workflow.cli.app import main
+from workflow.config.ensemble import EnsembleConfig
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
 
@@ -153,6 +155,24 @@ def test_a_generator_that_cannot_be_tried_is_refused(init, arguments, options, m
     assert re.search(message, init(arguments, **options))
 
 
+@pytest.mark.medium
+def test_only_the_config_is_printed_whatever_the_solver_is_written_in():
+    calls = (
+        "import atexit, ctypes, os",
+        "ctypes.CDLL(None).puts(b'from C')",
+        "os.system('echo from a program')",
+        "atexit.register(print, 'at the end')",
+    )
+    code = SOLVER.format(arguments="", outputs=12, speed="1", check="; ".join(calls))
+    Path("own_solver.py").write_text(code)
+    command = sys.executable, "-m", "billow", "init", "--from", "own_solver:simulate"
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert yaml.safe_load(result.stdout)["source"]["producer"]["use"] == "own_solver:simulate"
+    for text in ("from C", "from a program", "at the end"):
+        assert text in result.stderr
+        assert text not in result.stdout
+
+
 @pytest.mark.parametrize("setting", ["period=10", "interval_s=0.5"])
 def test_another_interval_is_named_by_the_check_and_by_the_run(init, setting):
     config, override = init("seed"), f"transforms.chain.1.{setting}"
@@ -170,6 +190,39 @@ def test_a_bad_cell_of_a_design_is_named(init, cell):
     config["source"]["ensemble"] = {"members": members}
     with pytest.raises(billow.ConfigError, match=re.escape(f"member 2 has speed: {cell!r}")):
         billow.check(config)
+
+
+def test_a_comma_in_a_design_is_named(init, caplog):
+    config = init("speed=1.0", speed="float(str(speed).replace(',', '')) / 1000")
+    config["source"]["ensemble"] = {"members": [{"speed": v} for v in ("900", "950", "1,200")]}
+    with pytest.raises(billow.ConfigError, match="'1,200' has a comma"):
+        billow.check(config)
+    config["source"]["ensemble"] = {"members": [{"speed": v} for v in ("1,100", "1,200")]}
+    for stage in config["transforms"]["chain"]:
+        stage.pop("names", None)
+    with suppress(billow.ConfigError):
+        billow.check(config)
+    assert "'1,100' has a comma" in caplog.text
+
+
+@pytest.mark.parametrize("header", [" speed", "speed ", "\N{BYTE ORDER MARK}speed"])
+def test_the_header_of_a_design_may_be_padded(header):
+    ensemble = EnsembleConfig(members=[{header: "0.1"}, {header: "0.2"}])
+    assert ensemble.members == [{"speed": "0.1"}, {"speed": "0.2"}]
+
+
+@pytest.mark.parametrize(
+    ("member", "cause"),
+    [
+        ({"speed [m/s]": "1"}, "must consist of letters"),
+        ({"speed": None}, "must be a finite number or text"),
+        ({"speed": "1", " speed": "2"}, "names a parameter twice"),
+    ],
+)
+def test_any_other_mistake_in_a_member_is_named(member, cause):
+    with pytest.raises(ValueError, match=cause) as error:
+        EnsembleConfig(members=[member])
+    assert "valid integer" not in str(error.value)
 
 
 @pytest.mark.parametrize(("wanted", "is_possible"), [(40, True), (90, True), (2, False)])

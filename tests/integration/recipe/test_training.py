@@ -18,6 +18,7 @@ from workflow.driver.planning import recipe
 from workflow.driver.planning.load import busy_cores
 from workflow.driver.planning.recipe import with_threads
 from workflow.state.journal import read_journal
+from workflow.utils import control_groups
 
 SHORT = (
     "limits.steps_before_end=6",
@@ -101,6 +102,21 @@ def test_cores_are_taken_only_if_no_simulation_can_need_them(
 ):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(6))
     assert with_threads(load_config(config_of(tmp_path), change)).learners.threads == threads
+
+
+@pytest.mark.parametrize(
+    ("quota", "threads"), [(None, 4), (50_000, 1), (100_000, 1), (250_000, 2), (900_000, 4)]
+)
+def test_the_quota_of_a_container_limits_the_threads(tmp_path, monkeypatch, quota, threads):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(6))
+    monkeypatch.setattr(recipe, "busy_cores", lambda: 0)
+    monkeypatch.setattr(control_groups, "CGROUPS", tmp_path)
+    (tmp_path / "cpu.max").write_text(f"{quota or 'max'} 100000\n")
+    for name in ("cpu", "cpu,cpuacct"):  # for a kernel with version 1
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "cpu.cfs_quota_us").write_text(f"{quota or -1}\n")
+        (tmp_path / name / "cpu.cfs_period_us").write_text("100000\n")
+    assert with_threads(load_config(config_of(tmp_path))).learners.threads == threads
 
 
 @pytest.mark.parametrize(("busy", "threads"), [(1, 4), (3, 3), (6, 1)])

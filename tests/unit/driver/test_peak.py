@@ -10,6 +10,7 @@ from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.checks.peak import estimate_peak
 from workflow.driver.launch import load_plan
 from workflow.runtime import memory
+from workflow.utils import control_groups
 
 GIB = 2**30
 
@@ -20,7 +21,7 @@ def config(tmp_path_factory):
 
 
 def test_the_store_follows_the_smallest_limit(monkeypatch, tmp_path):
-    monkeypatch.setattr(memory, "CGROUPS", tmp_path)
+    monkeypatch.setattr(control_groups, "CGROUPS", tmp_path)
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "100")
     assert memory.node_bytes() == 100 * 2**20
     assert [memory.store_mb(10, budget) for budget in (0, 5, 50, 500)] == [40, 10, 50, 80]

@@ -46,7 +46,7 @@ OPPOSED = {
 }
 
 
-def loss_of(history):
+def loss_of(history, second_range=1.0):
     """The state has two frames, of which the older one only counts the steps."""
 
     def step(states):
@@ -54,7 +54,8 @@ def loss_of(history):
         return torch.stack([torch.cat([channels(t, t), history(t)]) for t in times])
 
     start = torch.cat([channels(0, 0), history(0)])[None]
-    return FreeRollout(step, -torch.ones(2), torch.ones(2), 1.0).loss(start, 300)
+    high = torch.tensor([1.0, second_range])
+    return FreeRollout(step, -high, high, 1.0).loss(start, 300)
 
 
 @pytest.mark.parametrize("name", LEFT_ALONE)
@@ -65,6 +66,14 @@ def test_it_is_left_alone(name):
 @pytest.mark.parametrize("name", OPPOSED)
 def test_it_is_opposed(name):
     assert loss_of(OPPOSED[name]) > 0
+
+
+@pytest.mark.parametrize("rounding", [0.0, 1e-16])
+def test_a_constant_channel_does_not_end_the_rollout(rounding):
+    def history(t):
+        return OPPOSED["a late blow-up"](t) + channels(0, 1e-3)
+
+    assert loss_of(history, rounding) == loss_of(history) > 0
 
 
 def test_the_range_outlasts_a_batch_and_rollouts_come_at_a_fixed_cost():

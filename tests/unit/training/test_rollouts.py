@@ -167,6 +167,11 @@ def test_the_whole_horizon_is_judged(model, persistence, accurate, useful, loses
     assert (verdict.loses and verdict.loses.steps) == loses
 
 
+def test_a_win_is_not_shown_against_a_persistence_that_is_exact_by_chance():
+    verdict = RolloutVerdict.of_errors(map(HorizonErrors, (1, 2, 3), [0.05] * 3, [1, 2, 0]))
+    assert "(VRMSE 0.05, at a step at which the field is back at its" in verdict.sentences()[1]
+
+
 @pytest.mark.parametrize("periodic", [True, False])
 def test_drift_and_power_are_those_of_known_waves(periodic):
     y, x = np.mgrid[:64, :64] * 2 * np.pi / 64

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from workflow.abilities import transform_abilities as abilities
-from workflow.config.ensemble import EnsembleConfig, ParameterRange
+from workflow.config.ensemble import EnsembleConfig, ParameterRange, advice_on_commas
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.run_length import RunLength
 from workflow.driver.planning.schedule_length import declared_length
@@ -138,11 +138,13 @@ def _check_inputs(plan: Plan, ensemble: EnsembleConfig) -> None:
     axes = ensemble.axes.items()
     varied = (name for name, axis in axes if not isinstance(axis, list) or len({*axis}) > 1)
     if unused := [name for name in varied if name not in taken]:
+        lists = (axis for name, axis in axes if name in unused and isinstance(axis, list))
         log.warning(
             "The members differ in %s, but the model never gets %s. Unless its input fields show "
-            "the difference, pass the numbers to it with transforms.fields:Parameters.",
+            "the difference, pass the numbers to it with transforms.fields:Parameters.%s",
             ", ".join(unused),
             "these parameters" if unused[1:] else "this parameter",
+            advice_on_commas([value for axis in lists for value in axis]),
         )
 
 

@@ -14,6 +14,7 @@ from workflow.config.loader import Config, read_run_config
 from workflow.driver.planning.load import busy_cores
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
+from workflow.utils.control_groups import usable_cores
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +41,8 @@ def with_threads(config: Config) -> Config:
     is_generated = source.producer is not None or source.follow or source.simulation_can_wait
     if is_generated or config.cluster.address is not None:
         return _with_thread_count(config, 1)
-    share = (len(os.sched_getaffinity(0)) - busy_cores()) // config.learners.count
+    idle = len(os.sched_getaffinity(0)) - busy_cores()
+    share = min(idle, usable_cores()) // config.learners.count
     return _with_thread_count(config, max(1, min(share, MOST_THREADS)))
 
 
