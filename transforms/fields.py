@@ -23,6 +23,7 @@ from workflow.abilities import transform_abilities as abilities
 from workflow.abilities.transform_abilities import DeclaresDraws, supports
 from workflow.arrays import locality, stored
 from workflow.contract import ArrayMeaning, Channel, DataContract
+from workflow.contract.description import TIME
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
 from workflow.protocols import Transform
@@ -364,7 +365,7 @@ class Parameters(_FieldStage):
 
     def describe_arrays(self, source: DataContract) -> Mapping[str, ArrayMeaning]:
         names = source.parameters if self.names is None else self.names
-        own = (*map(Channel, names), *[Channel("time", "s")] * self.time)
+        own = (*map(Channel, names), *[TIME] * self.time)
         earlier = source.channels(self.takes())
         return {self.append_to or self.name: ArrayMeaning(earlier + own)}
 

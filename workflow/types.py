@@ -161,6 +161,9 @@ class Dimension(NamedTuple):
         origin: The first coordinate, if they are evenly spaced.
         spacing: The difference between such coordinates.
         values: Any other coordinates, or the labels of components.
+        kind: What the attributes of the coordinates declare: "latitude", "level" or "other".
+        sizes: The widths of the cells, or on a latitude their relative areas, if it has bounds.
+        measure: The field with the sizes of the record's cells, if its attributes name one.
     """
 
     axis: str
@@ -169,6 +172,9 @@ class Dimension(NamedTuple):
     origin: float | None = None
     spacing: float | None = None
     values: tuple[float | str, ...] = ()
+    kind: str = ""
+    sizes: tuple[float, ...] = ()
+    measure: str = ""
 
 
 class Span(NamedTuple):
@@ -363,8 +369,9 @@ class Frame(_ReadOnlyArrays):
     Attributes:
         stream: Name of the stream.
         iteration: The iteration number.
-        time_s: Time since the start of the simulation [s].
+        time_s: Time since the start of the simulation, or since `date` [s].
         dt_s: Simulation time step [s].
+        date: If the source's times are dates, the one from which they count.
         box: The region that the frame covers.
         arrays: Data by openPMD path, without the base path. Particle data ("e/momentum/x",
             "e/weighting") has shape (n,). Mesh components ("E/x") are restricted to the box and
@@ -407,6 +414,7 @@ class Frame(_ReadOnlyArrays):
     interval: tuple[int, float] | None = field(default=None, repr=False)
     fingerprint: int = field(default=0, repr=False, compare=False)
     connectivity: int = field(default=0, repr=False, compare=False)
+    date: str = field(default="", repr=False)
 
     @property
     def key(self) -> Key:

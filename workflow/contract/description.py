@@ -19,6 +19,7 @@ ADDED = {  # since version 1
     "logarithmic": [],
     "region": [],
     "fixed_spacing": False,
+    "date": "",
 }
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
@@ -47,6 +48,9 @@ class Channel(NamedTuple):
     unit: str = ""
 
 
+TIME = Channel("time", "s")
+
+
 class ArrayMeaning(NamedTuple):
     """An array's channels and, for a spectrum, the direction of its detector.
 
@@ -66,6 +70,7 @@ class DataContract:
         components: Those that the arrays are made from, by path.
         dimensions: Of each field among them, by record.
         fixed_spacing: Whether the model is known to hold only for their spacing. From version 4.
+        date: From which times count, if they are dates. From version 4.
         directions: Of all the source's detectors.
         frequencies: Of their spectra [rad/s].
         interval: Between outputs: the exposure of a spectrum, or the spacing of a history.
@@ -86,6 +91,7 @@ class DataContract:
     components: Mapping[str, Quantity] = field(default_factory=dict)
     dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict)
     fixed_spacing: bool = False
+    date: str = ""
     directions: tuple[tuple[float, ...], ...] = ()
     frequencies: tuple[float, ...] = ()
     interval: Interval | None = None

@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from workflow.ensemble.feeds import SCAN_S, Feed, MakeFeed, Output, StreamFeed
 from workflow.ensemble.live_feed import LiveFeed
-from workflow.errors import NodeLost
+from workflow.errors import BillowError, NodeLost
+from workflow.streams import open_reader
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
 from workflow.streams.join import Join, JoinInput
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.openpmd.iteration import BASE
+from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import SECONDARY, decode_secondary, encode_secondary
 from workflow.streams.openpmd.schema import MESHES, PARTICLES, PATCHES, Layout
 from workflow.streams.openpmd.step import StreamWarnings, path_of
@@ -56,6 +58,16 @@ class Secondary:
         idle_s = math.inf if self.follows else None
         name = self.options["name"]
         return StreamFeed(engine, self.path, name=name, follow=self.follows, idle_s=idle_s)
+
+
+def first_date(path: Path, layout: SourceLayout) -> str | None:
+    """Return the date from which a finished series counts, or None if it cannot be read."""
+    with suppress(BillowError):  # its member reports that
+        reader = open_reader(detect_engine(path), path, name=path.name, follow=False, layout=layout)
+        with closing(reader):
+            first = reader.poll()
+            return first.date if isinstance(first, Iteration) else None
+    return None
 
 
 def finished_feed(files: Sequence[Path], *, name: str, layout: SourceLayout | None) -> Feed:

@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -31,12 +31,13 @@ from workflow.ensemble.design import Design, MemberSpec
 from workflow.ensemble.feeds import Feed, LastOutput, MakeFeed, OpenFeed, Output, UsedDigests
 from workflow.ensemble.history import MEMBER, OUTPUT, MemberState, journal_path, read_history
 from workflow.ensemble.idle_helpers import close_idle_helpers
-from workflow.ensemble.joined_feed import finished_feed
+from workflow.ensemble.joined_feed import finished_feed, first_date
 from workflow.ensemble.member_isolation import open_member
 from workflow.ensemble.steering import SteeredDesign, build_proposer
 from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, DataError, NodeLost
 from workflow.state.journal import Journal
+from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, encode_label
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
@@ -129,6 +130,15 @@ class Multiplexer:
         """
         self._open_feed = open_feed
         self._on_repeated = on_repeated
+
+    @cached_property
+    def _layout_of_files(self) -> SourceLayout | None:
+        """The times of all members count from the date of the first."""
+        layout = self._source.layout
+        if layout is None or layout.since or not layout.time:
+            return layout
+        dates = (first_date(Path(files[0]), layout) for files in self._ensemble.files or ())
+        return layout.model_copy(update={"since": next((d for d in dates if d is not None), None)})
 
     @property
     def done(self) -> bool:
@@ -228,7 +238,7 @@ class Multiplexer:
         elif self._ensemble.files:
             files = [Path(file).absolute() for file in self._ensemble.files[spec.index]]
             name = f"member-{spec.index}"
-            make = partial(finished_feed, files, name=name, layout=self._source.layout)
+            make = partial(finished_feed, files, name=name, layout=self._layout_of_files)
             attempt = FeedAttempt(self._open(spec.index, make))
         else:
             attempt = ProcessAttempt(

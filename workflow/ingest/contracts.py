@@ -31,7 +31,9 @@ from workflow.contract import (
 )
 from workflow.contract.cloud_columns import CloudColumns
 from workflow.contract.comparison import SPACING, TOLERANCE, is_same_direction
+from workflow.contract.description import TIME
 from workflow.contract.units import unit_text
+from workflow.errors import ConfigError
 from workflow.ingest.chain.description import is_available
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.protocols import Transform
@@ -66,7 +68,7 @@ class FrameDescriber:
         ]
         meshes = [graph.describe_mesh(frame) for graph in self._graphs[:1]]
         shape = [*frame.arrays], frame.units, frame.dimensions, frame.box.domain
-        facts = shape, [*frame.parameters], frame.interval, detectors, meshes
+        facts = shape, [*frame.parameters], frame.interval, frame.date, detectors, meshes
         if facts != self._latest[0]:
             described = reduce(DataContract.including, meshes, self._describe(frame))
             self._latest = facts, with_arrays(described, self._chain)
@@ -94,6 +96,7 @@ class FrameDescriber:
         return DataContract(
             components=components,
             dimensions=dimensions,
+            date=frame.date,
             directions=_directions_of(frame),
             frequencies=tuple((omega * frame.units.get(FREQUENCIES, Unit(si=1.0)).si).tolist()),
             interval=frame.interval,
@@ -215,9 +218,14 @@ class ContractCheck:
         self._warned: set[str] = set()
 
     def refusal(self, data: DataContract, *, first: bool) -> str:
-        """Return why data does not fit, or "". The `first` output of a simulation has not moved."""
+        """Return why data does not fit, or "". The `first` output of a simulation has not moved.
+
+        Raises:
+            ConfigError: The model takes the time, which counts from another date.
+        """
         if data == self._accepted:
             return ""
+        self._check_date(data)
         found = differences(self.contract, data, moved=not first, trains=self._trains)
         found = [difference for difference in found if difference.topic not in self._inferred]
         if refusal := self.judge([*self._other_scales(data), *found, *self._parameters(data)]):
@@ -241,6 +249,14 @@ class ContractCheck:
                 self._warned.add(topic)
                 log.warning("%s%s. %s", self._where, text, doubt)
         return refusal
+
+    def _check_date(self, data: DataContract) -> None:
+        known = self.contract.date
+        if known and data.date not in ("", known) and TIME in data.channels(data.arrays):
+            raise ConfigError(
+                f"{self._where}The times count from {data.date}, but the model takes the time "
+                f"since {known}. Set source.layout.since to '{known}' for all data."
+            )
 
     def _other_scales(self, data: DataContract) -> Iterable[Difference]:
         """A stage that could convert its records, but has no unit, would mix their scales."""

@@ -556,7 +556,8 @@ def weak_phases(scores: Mapping[str, Any]) -> list[str]:
             of = "each simulation"
             if phase["time_s"]:
                 start, end = phase["time_s"]
-                of = f"the time ({start:g} to {end:g})"
+                is_readable = abs(start) < 10 * (end - start)  # seconds since a far date are not
+                of = f"the time ({start:g} to {end:g})" if is_readable else "the time"
             sentences.append(
                 f"The model LOSES to persistence in the {name} third of {of}: {own:.3g} against "
                 f"{other:.3g} on {counted(int(phase['samples']), 'sample')}."

@@ -11,6 +11,7 @@ import numpy as np
 
 from workflow.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
 from workflow.contract import DataContract
+from workflow.contract.comparison import TOLERANCE
 from workflow.protocols import Transform
 from workflow.scoring.field_scores import Cells
 from workflow.types import Array, Box, Dimension
@@ -49,13 +50,15 @@ class CellWeights:
         dimensions = (d for record in records[::-1] for d in contract.dimensions.get(record, ()))
         grid = {dimension.axis: dimension for dimension in dimensions if dimension.size > 1}
         inputs = enumerate(channel.label for channel in contract.channels([INPUT]))
+        named = {dimension.measure for dimension in grid.values()} - {""}
         measures = (
             (label, index)
             for index, label in inputs
-            if MEASURE.fullmatch(label) and label in contract.components and label not in predicted
+            if (label in named if named else MEASURE.fullmatch(label))
+            if label in contract.components and label not in predicted
         )
         widths = {axis: _widths(dimension) for axis, dimension in grid.items() if placed}
-        has_levels = "z" in grid and len(grid) > 1 and LEVELS.fullmatch(grid["z"].name)
+        has_levels = "z" in grid and len(grid) > 1 and _is(grid["z"], "level", LEVELS)
         if has_levels:
             widths.pop("z", None)
         return cls(
@@ -98,8 +101,16 @@ class CellWeights:
         return np.asarray(functools.reduce(np.multiply.outer, vectors))
 
 
+def _is(dimension: Dimension, kind: str, names: re.Pattern[str]) -> bool:
+    """A name counts only where the attributes say nothing. Levels may have any unit."""
+    is_open = not dimension.kind or (dimension.kind, kind) == ("other", "level")
+    return bool(names.fullmatch(dimension.name)) if is_open else dimension.kind == kind
+
+
 def _widths(dimension: Dimension) -> Array | None:
     """Return the relative sizes of the cells along an axis, or None if they are equal."""
+    if sizes := dimension.sizes:
+        return np.array(sizes) if max(sizes) > (1 + TOLERANCE) * min(sizes) else None
     if dimension.origin is not None and dimension.spacing:
         places = dimension.origin + dimension.spacing * np.arange(dimension.size)
         places = places[::-1] if dimension.values else places  # they are read as they decrease
@@ -111,7 +122,7 @@ def _widths(dimension: Dimension) -> Array | None:
         places = (places[1:] + places[:-1]) / 2 if has_edges else places
     else:
         return None
-    if LATITUDE.fullmatch(dimension.name) and np.abs(places).max() <= 90.001:
+    if _is(dimension, "latitude", LATITUDE) and np.abs(places).max() <= 90.001:
         factors = np.cos(np.radians(places)).clip(0)
     elif dimension.axis == "r" and dimension.spacing:
         factors = np.abs(places + dimension.spacing / 2)  # the origin is the first cell's edge

@@ -14,9 +14,8 @@ from typing import Any, NamedTuple
 
 from workflow.types import FieldSummary
 
-FAST = 10.0  # growth in the later half of a simulation, and the lead over the other members
-JUMP = 1e3  # over all earlier outputs
-FAR = 1e4  # a lead over the other members that is a fault even without growth
+FAST = 10.0  # growth in the later half of a simulation
+FAR = 2.0**24  # a lead at which all other data is lost in the rounding of float32
 RISE = 1.1  # a smaller change of the amplitude is not recorded
 QUIET = 3  # outputs that establish what is usual
 FINISHED = 32  # members that are remembered for comparison
@@ -76,9 +75,9 @@ class GrowthMonitor:
             own = own._replace(iteration=iteration, age=own.age + 1)
         amplitude = max(field.high - own.centre, own.centre - field.low)
         fault = ""
-        if own.age >= QUIET and amplitude > JUMP * max(own.peak, own.jump) and own.peak:
+        if own.age >= QUIET and amplitude > FAR * max(own.peak, own.jump) and own.peak:
             self._fields[member, path] = own._replace(jump=amplitude)
-            return f"is suddenly over {JUMP:g} times larger"
+            return f"is suddenly over {FAR:.2g} times larger"
         # An output has one rise, to its largest amplitude, in whichever order its boxes come.
         is_rising = own.rises[-1][0] == own.age
         rose = amplitude > (own.peak if is_rising else RISE * own.peak)
@@ -111,8 +110,6 @@ class GrowthMonitor:
         settled = (other.peak for other in others if other.settled and not other.rejected)
         usual = max([median_low(other.peak for other in others), *settled]) or math.inf
         exceptional = 2 * sum(other.is_fast(other.peak) for other in others) <= len(others)
-        if amplitude > FAST * usual and own.is_fast(amplitude) and exceptional:
-            return "grows far beyond that of the other members"
         if amplitude > FAR * usual and exceptional and (len(others) > 1 or own.rejected):
             return "grows far beyond that of the other members"
         return ""

@@ -378,12 +378,12 @@ class TimeWindows:
             return (), MOVED
         self.step = self.step.after(now.interval, last.interval, dt_s)
         if before is not None and before != self.step.known:
-            log.warning(
-                "Outputs are %s apart, but the first time windows had an interval of %s. Set "
-                "NextStep's 'interval_s' to train on one interval only.",
-                self.step.known,
-                before,
-            )
+            if self._delivered:
+                raise ConfigError(
+                    f"Outputs are {self.step.known} apart, but the first time windows were trained "
+                    f"on with an interval of {before}. Set NextStep's 'period' or 'interval_s' to "
+                    "the interval that the model is to learn, and start again."
+                )
             self._tracks = {key: outputs[-1:] for key, outputs in self._tracks.items()}
             track = track[-1:]
         if self.step.matches(now.interval):

@@ -115,8 +115,29 @@ def test_steps_times_and_static_fields_come_from_the_data(tmp_path):
     np.testing.assert_array_equal(frames[-1].arrays["mask"], u[0] > 300)
     assert frames[-1].box.bounds_m["x"] == (2, 16)
     assert frames[-1].parameters == {"alpha": 0.1}
-    # A count of the outputs must not join the two sides of the restart.
-    assert [f.iteration for f in read_all(path, layout | {"step": None})] == [0, 1, 2, 4, 5]
+    assert [f.iteration for f in read_all(path, layout | {"step": None})] == [0, 1, 2, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("files", "is_same_run", "numbers"),
+    [
+        pytest.param([[0, 1, 2, 3], [2, 3, 4]], True, [0, 1, 2, 3, 2, 3, 4], id="overlap"),
+        pytest.param([[0, 1, 2], [2, 3]], True, [0, 1, 2, 2, 3], id="the last one again"),
+        pytest.param([[0, 1, 2, 1 + 1e-6, 2, 3]], True, [0, 1, 2, 1, 2, 3], id="rounded"),
+        pytest.param([[0, 1, 2, 0, 1, 2, 3]], True, [0, 1, 2, 0, 1, 2, 3], id="from the start"),
+        pytest.param([[0, 1, 2, 0, 1, 2, 3]], False, [0, 1, 2, 4, 5, 6, 7], id="a reset clock"),
+        pytest.param([[0, 1, 2, 1.5, 2.5]], True, [0, 1, 2, 4, 5], id="other times"),
+        pytest.param([[1, 2, 2, 3]], False, [0, 1, 3, 4], id="a coarse clock"),
+    ],
+)
+def test_only_an_output_that_a_restart_repeats_keeps_its_number(
+    tmp_path, files, is_same_run, numbers
+):
+    for i, times in enumerate(files):
+        values = np.add.outer(times if is_same_run else np.arange(len(times)), np.arange(4.0))
+        write_hdf5(tmp_path / f"part{i}.h5", {"t": np.array(times, float), "u": values})
+    layout = {"time": "t", "fields": {"u": {"axes": ["time", "x"]}}}
+    assert [f.iteration for f in read_all(tmp_path / "part*.h5", layout)] == numbers
 
 
 def test_trajectories_in_groups_and_files_are_members(tmp_path):

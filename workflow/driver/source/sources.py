@@ -13,6 +13,7 @@ from typing import Protocol
 from workflow import streams
 from workflow.abilities.source_abilities import discard_iterations
 from workflow.config.source import SourceConfig, secondary_engine
+from workflow.contract import DataContract
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.producer_main import write_missed
 from workflow.ensemble.multiplexer import Multiplexer
@@ -150,11 +151,10 @@ class _BaseSource:
     def __init__(self, plan: Plan, first: int) -> None:
         self._source = plan.config.source
         self._validate_every = plan.config.validation.every
-        known = plan.contract.dimensions if plan.contract else {}
         self._layout = self._source.layout
         if self._layout is not None:
             strided = not plan.behaviour.varies_held_out_trajectory
-            self._layout = self._layout.expecting(known, strided=strided)
+            self._layout = self._layout.expecting(plan.contract or DataContract(), strided=strided)
         self.first = first
         self.epoch = first - 1
         self.patience_s = self._source.stream.open_timeout_s

@@ -92,7 +92,7 @@ def read_simulations(
         wait_s: See `read_iterations`.
     """
     declared, contract = trained.source.layout, contract or DataContract()
-    declared = declared and declared.expecting(contract.dimensions)
+    declared = declared and declared.expecting(contract)
     selection = Selection(chain, trained.source.tiles)
     names = (f"{name}-{number}" for number in itertools.count())
     live = wait_s is not None
@@ -125,7 +125,7 @@ def read_simulations(
                 series,
                 selection,
                 name=next(names),
-                layout=layout and layout.expecting(contract.dimensions),
+                layout=layout and layout.expecting(contract),
                 wait_s=wait_s,
                 report=report,
             )

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from workflow.contract.comparison import USUAL_AXES
+from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
 from workflow.types import Array, Dimension
 
 Labels = tuple[float | str, ...]
+NORTH = re.compile(r"degrees?[_ ]?n(orth)?")
+PRESSURES = ("pa", "hpa", "mb", "mbar", "millibar", "millibars")
 
 
 def with_known_axes(spec: ArraySpec, info: ArrayInfo, known: Sequence[Dimension]) -> ArraySpec:
@@ -42,6 +46,27 @@ def with_known_components(spec: ArraySpec, labels: Labels, known: Sequence[Dimen
 def is_longitude(name: str, attributes: Mapping[str, Any]) -> bool:
     """Return whether a coordinate is in degrees that repeat after 360."""
     return name.lower() in ("lon", "longitude") or str(attributes.get("units")) == "degrees_east"
+
+
+def kind_of(attributes: Mapping[str, Any]) -> str:
+    """Return the `Dimension.kind` of a coordinate, by the CF conventions."""
+    unit = unit_label(attributes).lower()
+    standard_name = str(attributes.get("standard_name", ""))
+    is_angle = unit.startswith("deg") or not unit
+    if NORTH.fullmatch(unit) or (standard_name in ("latitude", "grid_latitude") and is_angle):
+        return "latitude"
+    if "positive" in attributes or unit in PRESSURES:
+        return "level"
+    return "" if is_angle else "other"
+
+
+def cell_sizes(bounds: Array, kind: str, *, wraps: bool) -> Array:
+    """Return the `Dimension.sizes` of cells with the bounds (cells, 2)."""
+    ends = bounds.real.astype(np.float64)
+    if kind == "latitude":
+        ends = np.sin(np.radians(ends.clip(-90, 90)))
+    sizes = np.abs(ends[:, 1] - ends[:, 0])
+    return np.asarray(np.minimum(sizes, 360 - sizes) if wraps else sizes)
 
 
 def longitude_order(values: Array, known: Dimension) -> Array | None:

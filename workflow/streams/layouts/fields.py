@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any
@@ -10,7 +11,13 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.layouts.dimensions import as_labels, is_longitude, longitude_order
+from workflow.streams.layouts.dimensions import (
+    as_labels,
+    cell_sizes,
+    is_longitude,
+    kind_of,
+    longitude_order,
+)
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
@@ -103,10 +110,10 @@ class Fields:
         for axis, scale in zip_longest(view.spec.axes, view.info.scales, fillvalue=""):
             if axis in grid and view.lengths[axis] not in (1, grid[axis].size):  # another grid
                 known[axis] = self._described(Dimension(axis, scale, view.lengths[axis]))
-        found = []
+        found, measure = [], self._measure_of(view)
         for axis, name in zip_longest(view.spec.axes, view.info.dimensions, fillvalue=""):
             dimension = known.get(axis, Dimension(axis))
-            found.append(dimension._replace(name=name or dimension.name))
+            found.append(dimension._replace(name=name or dimension.name, measure=measure))
         return tuple(sorted(found, key=lambda dimension: dimension.axis))
 
     def _known_longitudes(self) -> tuple[Dimension | None, Array | None]:
@@ -180,12 +187,33 @@ class Fields:
         axis, values = dimension.axis, self._coordinates(dimension.name)
         if values is None or not _fits(values, dimension.size):
             return dimension
+        dimension = self._with_attributes(dimension)
         if spacing := uniform_spacing(values):
             falling = as_labels(values.real) if spacing < 0 and axis not in self._reversed else ()
             origin = float(values.real.min())
             return dimension._replace(origin=origin, spacing=abs(spacing), values=falling)
         labels = as_labels(values.real)
         return dimension._replace(values=labels[::-1] if axis in self._reversed else labels)
+
+    def _with_attributes(self, dimension: Dimension) -> Dimension:
+        attributes = self._output.outputs.attributes_of(dimension.name)
+        kind = kind_of(attributes)
+        folder, slash, _ = dimension.name.rpartition("/")
+        name = attributes.get("bounds")
+        bounds = self._coordinates(f"{folder}{slash}{name}") if name else None
+        if bounds is None or bounds.shape != (dimension.size, 2) or not np.isfinite(bounds).all():
+            return dimension._replace(kind=kind)
+        sizes = cell_sizes(bounds, kind, wraps=is_longitude(dimension.name, attributes))
+        sizes = sizes[::-1] if dimension.axis in self._reversed else sizes
+        return dimension._replace(kind=kind, sizes=tuple(sizes.tolist()))
+
+    def _measure_of(self, view: ArrayView) -> str:
+        """Return the field that a view's attribute "cell_measures" names, preferring a volume."""
+        text = str(self._output.outputs.attributes_of(view.name).get("cell_measures", ""))
+        named = dict(re.findall(r"(\w+):\s*(\S+)", text))
+        fields = self._output.layout.fields.items()
+        keys = {spec.array.rpartition("/")[2]: key for key, spec in fields}
+        return keys.get(named.get("volume", "")) or keys.get(named.get("area", ""), "")
 
     def spans(self, path: str) -> list[Span]:
         """Return the blocks of a component. Static fields leave the boxes to the others."""

@@ -46,7 +46,7 @@ class FileOrder:
         self._layout = layout
         self._starts: dict[Path, Start] = {}
         self._watches: dict[Path, ChangeWatch] = defaultdict(ChangeWatch)
-        self._reference_s = 0.0
+        self._date = ""
         self.by_name = True
 
     def __call__(self, pattern: Path, files: Sequence[Path]) -> list[Path]:
@@ -105,9 +105,8 @@ class FileOrder:
         if time_s is None:
             step = output.step()
             return -math.inf if step is None else step
-        reference_s = output.reference_s()
-        self._reference_s = self._reference_s or reference_s
-        return time_s + (reference_s - self._reference_s) if reference_s else time_s
+        self._date = self._date or output.date()
+        return time_s + output.seconds_after(self._date)
 
 
 def _check_one_series(pattern: Path, starts: dict[Path, float]) -> None:

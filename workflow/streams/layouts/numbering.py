@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from workflow.scoring.holdout import holds_out_trajectory
+from workflow.streams.layouts.output_count import OutputCount
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Member
@@ -38,12 +40,13 @@ class Position:
 
 @dataclass(frozen=True, kw_only=True)
 class Stamp:
-    """The values that frames get as `iteration`, `time_s`, `dt_s` and `member`."""
+    """The values that frames get as `iteration`, `time_s`, `dt_s`, `member` and `date`."""
 
     iteration: int
     time_s: float
     dt_s: float
     member: Member | None
+    date: str = ""
 
     @classmethod
     def of(cls, read: Iteration) -> Stamp:
@@ -68,7 +71,7 @@ class ListedOutput(NamedTuple):
 class _Track:
     step: int
     time_s: float
-    reference_s: float
+    date: str
     dt_s: float = 1.0
     restarts: int = 0
 
@@ -76,22 +79,32 @@ class _Track:
 class Numbering:
     """Stamps the outputs of one source, which must be given in order.
 
-    Where Billow counts the outputs, the count skips one after a restart, so that no time window
-    spans it. If files count their times from different dates, a trajectory keeps its first.
+    Where Billow counts the outputs, one that a restart repeats keeps its number. After any other
+    restart the count skips one, so that no time window spans it. All times count from one date.
 
     Args:
         validate_every: One in this many trajectories is held out.
         live: Readers may join late, so numbers must not depend on earlier outputs.
         strided: Hold out the second of each group, as runs of earlier releases did.
+        is_dated: False for a model that knows no dates. Each trajectory then keeps its first.
     """
 
     def __init__(
-        self, notices: StreamWarnings, *, validate_every: int, live: bool, strided: bool = False
+        self,
+        notices: StreamWarnings,
+        *,
+        validate_every: int,
+        live: bool,
+        strided: bool = False,
+        is_dated: bool = True,
     ) -> None:
         self._strided = strided
         self._notices = notices
         self._every, self._live = validate_every, live
         self._tracks: dict[int | None, _Track] = {}
+        self._is_dated = is_dated
+        self._date = ""
+        self._count = OutputCount()
 
     def stamp(self, output: Output, at: Position) -> Stamp:
         """Raise DataError if the step or the time is missing or invalid."""
@@ -106,20 +119,24 @@ class Numbering:
         step = at.ordinal * (layout.step_interval or 1) if own is None else own
         if time_s is None:
             time_s = at.ordinal * layout.time_interval if layout.time_interval else float(step)
-        track, reference_s = self._tracks.get(at.member), output.reference_s()
-        if track is not None and track.reference_s and reference_s:
-            time_s += reference_s - track.reference_s
+        if self._is_dated:
+            self._date = self._date or (output.date() and (layout.since or output.date()))
+        track = self._tracks.get(at.member)
+        date = self._date or (output.date() if track is None else track.date)
+        time_s += output.seconds_after(date)
         if track is None:
             self._tracks = {m: t for m, t in self._tracks.items() if m in at.running}
-            track = self._tracks[at.member] = _Track(step, time_s, reference_s)
+            track = self._tracks[at.member] = _Track(step, time_s, date)
         elif step > track.step and time_s > track.time_s:
             track.dt_s = (time_s - track.time_s) / (step - track.step)
         elif step <= track.step or time_s < track.time_s or layout.time:
             track.restarts += not self._live
         track.step, track.time_s = step, time_s
+        stamp = partial(Stamp, time_s=time_s, dt_s=track.dt_s, date=self._date)
         if at.member is None:
-            iteration = step + track.restarts * (own is None) * (layout.step_interval or 1)
-            return Stamp(iteration=iteration, time_s=time_s, dt_s=track.dt_s, member=None)
+            if own is None and not self._live and (layout.time or "time" in layout.placeholders):
+                step = self._count.number(output, at.ordinal, time_s) * (layout.step_interval or 1)
+            return stamp(iteration=step, member=None)
         index = at.member % self._every if self._strided else at.member
         member = Member(
             index=at.member,
@@ -128,4 +145,4 @@ class Numbering:
             running=at.running,
             iteration=step,
         )
-        return Stamp(iteration=at.count, time_s=time_s, dt_s=track.dt_s, member=member)
+        return stamp(iteration=at.count, member=member)

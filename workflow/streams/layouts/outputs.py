@@ -24,10 +24,11 @@ from workflow.streams.layouts.dimensions import (
 )
 from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import ArrayInfo, HasTexts, Store, whole
-from workflow.streams.layouts.times import in_seconds, reference_s
+from workflow.streams.layouts.times import in_seconds, reference_date, seconds_after
 from workflow.streams.layouts.view import ArrayView
 from workflow.types import Array, Dimension
 
+GLIMPSE = 32  # cells along each axis
 PATTERNS = {"trajectory": r"[^/]+", "step": r"\d+", "time": r"-?\d+(?:[._]\d+)?(?:[eE][-+]?\d+)?"}
 
 
@@ -67,7 +68,8 @@ class Outputs:
         self.attributes_of = lru_cache(maxsize=256)(store.attributes_of)
         self.decoder_of = lru_cache(maxsize=64)(lambda n: coordinate_decoder(self.attributes_of(n)))
         self.small = lru_cache(maxsize=64)(lambda name: _small(store, name))
-        self.reference_of = lru_cache(maxsize=64)(lambda n: reference_s(self.attributes_of(n)))
+        self.date_of = lru_cache(maxsize=64)(lambda n: reference_date(self.attributes_of(n)))
+        self.shift_of = lru_cache(maxsize=64)(lambda d, n: seconds_after(d, self.attributes_of(n)))
         self.has_time = layout.has_axis("time")
         self._trajectories: int | None = None  # the length of that axis, known after `segments`
 
@@ -248,10 +250,24 @@ class Output:
             raise DataError(f"source.layout.time: '{self.layout.time}' is {time_s}.")
         return time_s
 
-    def reference_s(self) -> float:
-        """Return the date from which `time_s` counts; see `times.reference_s`."""
+    def date(self) -> str:
+        """Return the date from which `time_s` counts, or ""."""
         name = self.layout.time
-        return self.outputs.reference_of(expand(name, self.names)) if name else 0.0
+        return self.outputs.date_of(expand(name, self.names)) if name else ""
+
+    def seconds_after(self, date: str) -> float:
+        """Return what must be added to `time_s` to count from another date."""
+        name = self.layout.time
+        return self.outputs.shift_of(date, expand(name, self.names)) if name and date else 0.0
+
+    def glimpse(self) -> bytes:
+        """Return some values from the middle of each array that changes."""
+        views = (self.view(spec) for spec in self.layout.arrays() if not spec.static)
+        requests = []
+        for view in filter(None, views):
+            middle = {axis: (n // 2, min(GLIMPSE, n - n // 2)) for axis, n in view.lengths.items()}
+            requests.append((view.name, view.request(middle | self.where, view.components)))
+        return b"".join(array.tobytes() for array in self.store.fetch(requests))
 
     def _clock(self, key: str, template: str | None, otherwise: float | None) -> Any:
         if template is None:

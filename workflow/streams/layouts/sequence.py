@@ -29,10 +29,10 @@ class OutputSequence:
         live: bool = False,
     ) -> None:
         self.layout = layout
-        dimensions, strided = layout.expectations()
+        dimensions, strided, is_dated = layout.expectations()
         self._dimensions = dict(dimensions)  # of each field: the model's, or else its first
         self._numbering = Numbering(
-            notices, validate_every=validate_every, live=live, strided=strided
+            notices, validate_every=validate_every, live=live, strided=strided, is_dated=is_dated
         )
         self._units: dict[str, str] = {}  # the first that each array has stated
         self._kept: dict[str, KeptArray] = {}

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PrivateAttr, model_validator
 
+from workflow.contract import DataContract
 from workflow.streams.openpmd.schema import AXES, OFF_GRID
 from workflow.types import Dimension
 
@@ -128,6 +129,11 @@ class SourceLayout(_Section):
         None, description="The array or attribute that holds the simulation's step number."
     )
     time: str | None = Field(None, description="The array or attribute that holds the time.")
+    since: str | None = Field(
+        None,
+        description="The date from which times count, if their unit has a reference date. By "
+        "default, that of the first output.",
+    )
     step_interval: Annotated[int, Field(ge=1)] | None = Field(
         None, description="Steps between outputs, used if the data has no step."
     )
@@ -149,6 +155,7 @@ class SourceLayout(_Section):
     )
     _dimensions: Mapping[str, tuple[Dimension, ...]] = PrivateAttr({})
     _strided: bool = PrivateAttr(False)
+    _is_dated: bool = PrivateAttr(True)
 
     @model_validator(mode="after")
     def _check(self) -> SourceLayout:
@@ -262,18 +269,17 @@ class SourceLayout(_Section):
             interval["time_interval"] = time_s if time_s > 0 else steps
         return self.model_copy(update=interval)
 
-    def expecting(
-        self, dimensions: Mapping[str, tuple[Dimension, ...]], *, strided: bool = False
-    ) -> SourceLayout:
-        """Return the layout of a model whose fields have these dimensions; see `Numbering` too."""
-        layout = self.model_copy()
-        layout._dimensions = dimensions
+    def expecting(self, model: DataContract, *, strided: bool = False) -> SourceLayout:
+        """Return the layout for a model with this contract, which may be empty; see `Numbering`."""
+        layout = self.model_copy(update={"since": model.date or self.since})
+        layout._dimensions = model.dimensions
         layout._strided = strided
+        layout._is_dated = bool(layout.since or not model.components)
         return layout
 
-    def expectations(self) -> tuple[Mapping[str, tuple[Dimension, ...]], bool]:
-        """Return the arguments of `expecting`."""
-        return self._dimensions, self._strided
+    def expectations(self) -> tuple[Mapping[str, tuple[Dimension, ...]], bool, bool]:
+        """Return the model's dimensions, `strided`, and whether its times may be dates."""
+        return self._dimensions, self._strided, self._is_dated
 
 
 def _check_axes(

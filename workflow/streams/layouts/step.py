@@ -13,7 +13,7 @@ from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.points import EdgeCache, Points
 from workflow.streams.layouts.store import LastingStore, Store
 from workflow.streams.openpmd.iteration import BASE
-from workflow.streams.openpmd.labels import LABEL, check_parameters, encode_label
+from workflow.streams.openpmd.labels import DATE, LABEL, check_parameters, encode_label
 from workflow.streams.openpmd.schema import MESHES, PARTICLES, SNAPSHOT, encoding_attributes
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
@@ -66,6 +66,8 @@ class DeclaredStep:
         self._attributes[SNAPSHOT] = np.array([stamp.iteration], np.uint64)
         self._attributes[BASE + "time"] = np.array(stamp.time_s)
         self._attributes[BASE + "dt"] = np.array(stamp.dt_s)
+        if stamp.date:
+            self._attributes[BASE + DATE] = stamp.date
         if self.parameters or stamp.member:
             self._attributes[BASE + LABEL] = encode_label(stamp.member, self.parameters)
 

@@ -14,6 +14,7 @@ from typing import Any
 import cftime
 
 from workflow.contract.units import seconds_in
+from workflow.errors import ConfigError
 from workflow.streams.layouts.decoding import unit_label
 
 log = logging.getLogger(__name__)
@@ -47,13 +48,34 @@ def unit_s(attributes: Mapping[str, Any]) -> float:
     return 1.0 if unit in ("", "1") else _unit_s(unit, _calendar(attributes))
 
 
-def reference_s(attributes: Mapping[str, Any]) -> float:
-    """Return the date in a unit such as "days since 2000-01-01", or 0 if there is none.
-
-    The result counts seconds from the first day of the array's calendar, in UTC.
-    """
+def reference_date(attributes: Mapping[str, Any]) -> str:
+    """Return the date in a unit such as "days since 2000-01-01", or "" if there is none."""
     _, *date = SINCE.split(unit_label(attributes))
-    return _date_s(date[0], _calendar(attributes)) if date else 0.0
+    return date[0] if date else ""
+
+
+def reference_s(attributes: Mapping[str, Any]) -> float:
+    """Return the `reference_date` in seconds from the first day of its calendar in UTC, or 0."""
+    date = reference_date(attributes)
+    return _date_s(date, _calendar(attributes)) if date else 0.0
+
+
+def seconds_after(date: str, attributes: Mapping[str, Any]) -> float:
+    """Return by how much an array's reference date follows another date, in its own calendar.
+
+    Raises:
+        ConfigError: They differ, and one of them cannot be read.
+    """
+    own = reference_date(attributes)
+    if own in ("", date) or not date:
+        return 0.0
+    first_s, own_s = (_date_s(text, _calendar(attributes)) for text in (date, own))
+    if not (first_s and own_s):
+        raise ConfigError(
+            f"Some times count from '{date}' and others from '{own}', but "
+            f"'{own if first_s else date}' is no date. Write it like 2000-01-31 06:00."
+        )
+    return own_s - first_s
 
 
 def _calendar(attributes: Mapping[str, Any]) -> str:
@@ -95,7 +117,6 @@ def _date_s(text: str, calendar: str) -> float:
             date = cftime.num2date(0, f"seconds since {full}", calendar, has_year_zero=year_zero)
             days = date.toordinal()
     except (ValueError, TypeError):
-        log.warning("'%s' is no date, so all files are taken to count from the same time.", text)
         return 0.0
     seconds = 3600 * date.hour + 60 * date.minute + date.second + date.microsecond / 1e6
     return float((days + 1) * DAY_S + seconds)

@@ -21,7 +21,7 @@ from workflow.arrays.ranges import Draw, Ranges, select_ranges
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
 from workflow.streams.openpmd.contents import Contents
-from workflow.streams.openpmd.labels import LABEL, SECONDARY, decode_label, decode_secondary
+from workflow.streams.openpmd.labels import DATE, LABEL, SECONDARY, decode_label, decode_secondary
 from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
@@ -157,6 +157,7 @@ class Iteration:
         self.time_s = self.contents.number(base + "time", float(self.iteration)) * unit_s
         self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
         self.member, self.parameters = decode_label(self._step.attribute(base + LABEL))
+        self.date = str(self._step.attribute(base + DATE) or "")
 
     def repeated(self, step: StreamStep, number: int, on_release: Callable[[], None]) -> Iteration:
         """Return an iteration with the same meshes and boxes, and no particles, without parsing.
@@ -393,6 +394,7 @@ class Iteration:
             iteration=self.iteration,
             time_s=self.time_s,
             dt_s=self.dt_s,
+            date=self.date,
             box=with_ranges(box, arrays, units),
             arrays=arrays,
             units=units,

@@ -14,6 +14,7 @@ from workflow.errors import DataError
 from workflow.types import Dimension, Frame, Member
 
 LABEL = "billowLabel"
+DATE = "billowDate"  # from which the time counts
 SECONDARY = "billowSecondary"  # the meshes and species that secondary streams added to an output
 SECONDARY_VERSION = 1
 
@@ -85,6 +86,6 @@ def decode_dimensions(text: str) -> tuple[Dimension, ...]:
     """Return the dimensions in a record's attribute."""
     try:
         listed = (Dimension(*fields) for fields in json.loads(text))
-        return tuple(dimension._replace(values=tuple(dimension.values)) for dimension in listed)
+        return tuple(d._replace(values=tuple(d.values), sizes=tuple(d.sizes)) for d in listed)
     except (TypeError, ValueError) as e:
         raise DataError(f"The dimensions of a record are malformed: {e!r}.") from e

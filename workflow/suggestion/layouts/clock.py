@@ -10,7 +10,7 @@ import numpy as np
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layouts.fields import uniform_spacing
-from workflow.streams.layouts.times import is_date, reference_s, unit_s
+from workflow.streams.layouts.times import in_seconds, is_date, reference_s, unit_s
 from workflow.suggestion.layouts.draft import Draft
 from workflow.suggestion.layouts.listing import NUMBER, Entry, Survey, base_name
 from workflow.suggestion.layouts.names import (
@@ -252,8 +252,12 @@ def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
 def are_trajectories(survey: Survey, time: str) -> bool | None:
     """Return whether the files of a series start at the same time; None if that is unknown."""
     entries = [listing.arrays[time] for listing in survey.listings if time in listing.arrays]
-    starts = [entry.values.flat[0] for entry in entries if entry.size]
-    units = {str(entry.attributes.get("units")) for entry in entries}
+    starts = [_start_s(entry) for entry in entries if entry.size]
     if len(starts) < 2:
         return None if len(survey.listings) > 1 else False
-    return len(set(starts)) == 1 and len(units) == 1
+    return max(starts) == min(starts)
+
+
+def _start_s(entry: Entry) -> float:
+    time_s = in_seconds(float(entry.decoded.flat[0].real), entry.attributes)
+    return time_s + reference_s(entry.attributes)
