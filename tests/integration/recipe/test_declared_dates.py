@@ -70,9 +70,9 @@ def test_a_model_counts_from_the_date_of_its_training(tmp_path, calendar):
     billow.export(run, out=tmp_path / "model.safetensors")
     for model in (run, tmp_path / "model.safetensors"):
         out = tmp_path / f"{model is run}"
-        scores = billow.evaluate(model, [other], rollout=2, out=out, trust=__name__)
+        scores = billow.evaluate(model, [other], rollout=2, out=out, trust="tests")
         assert scores["rollout"]["model"] < 1e-4
-    predicted = billow.load_model(run, trust=__name__).predict(other)["target"]
+    predicted = billow.load_model(run, trust="tests").predict(other)["target"]
     with xr.open_dataset(other, decode_times=False) as data:
         np.testing.assert_allclose(predicted[: OUTPUTS - 1, 0], data.u[1:], atol=1e-4)
 

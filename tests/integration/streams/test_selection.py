@@ -16,7 +16,7 @@ from workflow import streams
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import TransformRequest
-from workflow.streams.sst.tuning import _sockets
+from workflow.streams.sst.tuning import open_sockets
 from workflow.types import StreamState
 
 start = test_sst.start  # a fixture
@@ -30,11 +30,11 @@ METADATA = 25_000  # bytes of an iteration at most, with the headers of up to 14
 @pytest.fixture
 def received():
     """received() -> bytes that came over TCP connections made since, as the kernel counts them."""
-    before = _sockets()
+    before = open_sockets()
 
     def _received():
         total = 0
-        for descriptor, _ in _sockets() - before:
+        for descriptor, _ in open_sockets() - before:
             with socket.socket(fileno=os.dup(descriptor)) as copy:
                 if copy.family == socket.AF_INET and copy.type == socket.SOCK_STREAM:
                     facts = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 192)
