@@ -52,6 +52,7 @@ class ParameterInputs:
         self._labels = {n: [c.label for c in a.channels] for n, a in contract.arrays.items()}
         self._arrays = {*about.get("arrays", ())}
         self._unused: set[str] = set()
+        self._since = f" since {contract.date}" if contract.date else ""
         self.range_check = RangeCheck(contract)
         self.names = [name for stage in self._stages for name in stage.names or ()]
         self.takes_time = any(stage.time for stage in self._stages)
@@ -116,7 +117,7 @@ class ParameterInputs:
         if missing := [name for name in self.names if name not in given]:
             raise DataError(f"The model needs the parameters {missing}, got {sorted(given)}.")
         if self.takes_time and time_s is None:
-            raise DataError("The model takes the time, so it needs time_s.")
+            raise DataError(f"The model takes the time{self._since}, so it needs time_s.")
         unused = {*given} - {*self.names} - self._unused
         if unused and all(stage.names is not None for stage in self._stages):
             self._unused |= unused

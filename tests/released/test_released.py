@@ -19,6 +19,7 @@ import billow
 
 HERE = Path(__file__).parent
 APIS = {file.parent.name: json.loads(file.read_text()) for file in sorted(HERE.glob("*/api.json"))}
+JOIN = ":invitation", ":join_command"
 CONFIGS = {file.read_text(): file for file in sorted(HERE.glob("*/configs/*"))}  # each text once
 
 
@@ -44,7 +45,8 @@ def test_every_name_imports_and_takes_its_arguments(release):
             continue  # its signature is Python's, and varies with the version
         if arguments and (lost := set(arguments) - set(inspect.signature(found).parameters)):
             missing[path] = lost
-    assert missing == {}
+    # A command line shows its token to all users. That function was never in the manual.
+    assert {path: lost for path, lost in missing.items() if not path.endswith(JOIN)} == {}
 
 
 @pytest.mark.medium

@@ -5,7 +5,7 @@ import numpy as np
 from numba import njit, types
 from numba.extending import intrinsic
 
-from workflow.utils.compiled import cached_njit
+from workflow.arrays.compiled import cached_njit
 
 BLOCK = 1024  # values that stay in the first-level cache between the loops of `scan`
 SOURCES = [types.Array(kind, 2, "C", readonly=True) for kind in (types.float32, types.float64)]

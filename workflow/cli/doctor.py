@@ -23,7 +23,7 @@ from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError, sanitise_text
 from workflow.jobs import self_test
 from workflow.jobs.plugin_files import code_to_upload, plugin_modules
-from workflow.utils.control_groups import usable_cores
+from workflow.process.control_groups import usable_cores
 from workflow.utils.install import install_command
 
 EXAMPLES = """examples:

@@ -24,6 +24,7 @@ from workflow.ensemble.live_feed import LiveFeed
 from workflow.ensemble.members import fill_in, producer_spec
 from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, NodeLost, sanitise_text
+from workflow.process.control_groups import usable_cores
 from workflow.runtime.ray_private import fork_server
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
@@ -32,7 +33,6 @@ from workflow.streams.sst.contact import read_contact
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import Hosting, StreamState
 from workflow.utils.backoff import SEARCH_S, Backoff
-from workflow.utils.control_groups import usable_cores
 from workflow.utils.processes import PYTHON, python_environment, user_environment
 
 log = logging.getLogger(__name__)

@@ -20,10 +20,10 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.evaluation.trained import TrainedRun, find_trained_run
 from workflow.evaluation.validation_loss import validation_losses
+from workflow.process.control_groups import usable_cores
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
 from workflow.types import Array
 from workflow.utils.commands import spelled
-from workflow.utils.control_groups import usable_cores
 from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
 from workflow.windows.steps import single_step

@@ -22,6 +22,7 @@ from workflow.driver.planning.pretrained import with_fields
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import replay_samples, trained_frames
 from workflow.ingest.local.unseen_data import source_config
+from workflow.process.control_groups import usable_cores
 from workflow.protocols import Transform
 from workflow.scoring.fingerprints import overlap_warning
 from workflow.state.checkpoint import (
@@ -41,7 +42,6 @@ from workflow.state.source_facts import (
     stored_extremes,
 )
 from workflow.types import Sample
-from workflow.utils.control_groups import usable_cores
 
 log = logging.getLogger(__name__)
 

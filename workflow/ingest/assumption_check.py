@@ -133,9 +133,8 @@ class AssumptionCheck:
         name = axis_name(axis, output.axes, output.box.axes)
         flags = _with(np.resize(self._assumed.periodic, output.axes).tolist(), axis, False)
         text = (
-            f"{PERIODIC}: the data is not periodic along {name}. The fields are "
-            f"{found.dominance:.3g} times as rough across that edge as anywhere else "
-            f"{self._where}. Train with {override(PERIODIC, flags)}"
+            f"{PERIODIC}: the data is not periodic along {name}. The fields have a lasting jump "
+            f"or kink at that edge {self._where}. Train with {override(PERIODIC, flags)}"
         )
         if found.repeats:  # two walls can have equal values too
             counts = _with(self._assumed.repeated or [0] * output.axes, axis, found.repeats)

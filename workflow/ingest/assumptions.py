@@ -30,6 +30,7 @@ from workflow.windows.tracks import NOW
 # The factor by which a discontinuity exceeds the differences everywhere else, by their order. The
 # first shows a jump. The third also shows a kink, but a thin layer reaches a factor of ten there.
 DOMINANT = {1: 3.0, 3: 20.0}
+SMOOTHER = 3.0  # an edge must become so much by the removal of copies, if nothing else shows them
 COPIED = 0.05  # of the difference between neighbours, beyond which a cell is no copy of another
 
 
@@ -130,10 +131,19 @@ def _discontinuity(lines: Array) -> Discontinuity | None:
             if dominance > threshold:
                 found.append(Discontinuity(place >= cells - order, dominance))
     best = max(found, key=lambda one: one.dominance, default=None)
-    if best is None or not best.at_edge:
-        return best
     counts = range(1, min(MOST_REPEATED, cells - MIN_CELLS) + 1)
-    return best._replace(repeats=next((n for n in counts if not _differ(lines, n)), 0))
+    repeats = next((n for n in counts if not _differ(lines, n)), 0)
+    if best is None and repeats:  # on a coarse grid, such copies cause no dominant kink
+        with_copies, without = _roughness(lines), _roughness(lines[..., :-repeats])
+        if (with_copies > SMOOTHER**2 * without + rounding).any():
+            return Discontinuity(True, SMOOTHER, repeats)
+    return best._replace(repeats=repeats) if best is not None and best.at_edge else best
+
+
+def _roughness(lines: Array) -> Array:
+    """Return each channel's mean square of the third differences across the edge."""
+    seam = np.concatenate([lines[..., -3:], lines[..., :3]], axis=-1)
+    return _mean_squares(np.nan_to_num(np.diff(seam, 3)))
 
 
 def _mean_squares(lines: Array) -> Array:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from workflow.utils.control_groups import memory_limits
+from workflow.process.control_groups import memory_limits
 from workflow.utils.limits import largest_store_bytes
 
 if TYPE_CHECKING:

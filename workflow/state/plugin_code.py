@@ -15,9 +15,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from workflow.contract.definitions import definition, imported_names
 from workflow.errors import ChangedCode
 from workflow.plugins import SHIPPED, with_module_name
-from workflow.state.definitions import definition, imported_names
 from workflow.state.libraries import editable_project, import_root, is_installed
 from workflow.utils import saved_objects
 from workflow.utils.credentials import assigns_credential

@@ -110,7 +110,8 @@ class GrowthMonitor:
         settled = (other.peak for other in others if other.settled and not other.rejected)
         usual = max([median_low(other.peak for other in others), *settled]) or math.inf
         exceptional = 2 * sum(other.is_fast(other.peak) for other in others) <= len(others)
-        if amplitude > FAR * usual and exceptional and (len(others) > 1 or own.rejected):
+        is_sure = len(others) > 1 or own.rejected or own.is_fast(amplitude)
+        if amplitude > FAR * usual and exceptional and is_sure:
             return "grows far beyond that of the other members"
         return ""
 

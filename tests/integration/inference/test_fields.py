@@ -145,7 +145,8 @@ def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
 @pytest.mark.medium
 def test_a_forecast_that_is_not_finite_is_an_anomaly(run, tmp_path, monkeypatch):
     monkeypatch.setattr(Network, "forward", lambda _, x: x[:, :1] * np.nan)
-    last = infer(run, write(tmp_path / "in.bp5", waves(2)), tmp_path / "out.bp5")[-1]
+    source = write(tmp_path / "in.bp5", waves(2))
+    last = infer(run, source, tmp_path / "out.bp5", "--allow-changed-code")[-1]
     assert np.isnan(last["error"]).all()
     assert np.isposinf(last["anomaly"]).all()
 
@@ -154,10 +155,10 @@ def test_a_forecast_that_is_not_finite_is_an_anomaly(run, tmp_path, monkeypatch)
 def test_outputs_of_another_shape_than_the_target(run, tmp_path, monkeypatch, capsys):
     source = write(tmp_path / "in.bp5", waves(2))
     monkeypatch.setattr(Network, "forward", lambda _, x: torch.ones_like(x))
-    last = infer(run, source, tmp_path / "out.bp5")[-1]
+    last = infer(run, source, tmp_path / "out.bp5", "--allow-changed-code")[-1]
     assert np.array_equal(last["forecast/target_normalised"], np.ones((3, 2, 4, 8)))
     monkeypatch.setattr(Network, "forward", lambda _, x: x.squeeze())
-    assert main(command(run, source, tmp_path / "squeezed.bp5")) != 0
+    assert main(command(run, source, tmp_path / "squeezed.bp5", "--allow-changed-code")) != 0
     assert "squeeze()" in capsys.readouterr().err
 
 

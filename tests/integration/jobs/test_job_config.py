@@ -8,7 +8,7 @@ import pytest
 import billow
 from tests.integration.large import kit
 from workflow.cli import main
-from workflow.config.loader import dump_config, load_config
+from workflow.config.loader import dump_config, load_config, read_run_config
 from workflow.driver.launch import load_plan
 from workflow.jobs import job
 from workflow.suggestion.inventory import take_inventory
@@ -49,7 +49,7 @@ def test_a_finished_run_with_defaults_from_its_transforms_is_not_submitted_again
     file, folder = tmp_path / "my.yaml", tmp_path / "run"
     file.write_text(json.dumps(config))
     billow.run(file, out=folder, inline=True)
-    assert load_config(folder / "config.yaml").validation != load_config(file).validation
+    assert read_run_config(folder).validation != load_config(file).validation
 
     assert main(["submit", str(file), "--slurm", f"--out={folder}", "--continue"]) == 0
     assert "Nothing was submitted" in capsys.readouterr().out

@@ -9,6 +9,7 @@ import xarray as xr
 import yaml
 
 import billow
+from tests.integration.inference.cases import infer
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
 
@@ -63,6 +64,7 @@ def assert_exact(run):
     assert run.summary["baselines"]["value"] < 1e-4
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("calendar", ["standard", "360_day"])
 def test_a_model_counts_from_the_date_of_its_training(tmp_path, calendar):
     run = train(tmp_path, {"contact": str(write(tmp_path / "train.nc", 0))})
@@ -72,9 +74,10 @@ def test_a_model_counts_from_the_date_of_its_training(tmp_path, calendar):
         out = tmp_path / f"{model is run}"
         scores = billow.evaluate(model, [other], rollout=2, out=out, trust="tests")
         assert scores["rollout"]["model"] < 1e-4
-    predicted = billow.load_model(run, trust="tests").predict(other)["target"]
-    with xr.open_dataset(other, decode_times=False) as data:
-        np.testing.assert_allclose(predicted[: OUTPUTS - 1, 0], data.u[1:], atol=1e-4)
+    steps = infer(tmp_path / "run", other, tmp_path / "predicted.bp5")
+    assert max(step["error"].max() for step in steps[1:]) < 1e-4
+    with pytest.raises(billow.DataError, match="takes the time since 2020-01-01 00:00"):
+        billow.load_model(run, trust="tests")(np.zeros((1, 1, 8), "f4"), parameters={})
 
 
 @pytest.mark.parametrize(

@@ -121,9 +121,9 @@ def test_a_model_returns_the_stored_grid_with_its_copies(tmp_path, form):
 def test_a_run_names_the_setting_for_repeated_cells_that_were_not_declared(tmp_path):
     members = np.array([waves(LAYOUTS[1], seed) for seed in range(12)])
     config, model, _ = generate(tmp_path, members, "trajectory,time,x")
-    del model["repeated"]
-    run = billow.run(config, *SHORT, out="run", inline=True)
-    assert any("learners.model.repeated=[1]" in line for line in run.summary["warnings"])
+    del model["repeated"], model["conserved"]
+    with pytest.raises(billow.RunFailed, match=r"learners\.model\.repeated=\[1\]"):
+        billow.run(config, *SHORT, out="run", inline=True)
 
 
 @pytest.mark.parametrize("kind", ["latitudes", "from the north", "0 to 360", "area"])

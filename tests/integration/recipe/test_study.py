@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -198,10 +197,9 @@ def test_a_comma_in_a_design_is_named(init, caplog):
     with pytest.raises(billow.ConfigError, match="'1,200' has a comma"):
         billow.check(config)
     config["source"]["ensemble"] = {"members": [{"speed": v} for v in ("1,100", "1,200")]}
-    for stage in config["transforms"]["chain"]:
-        stage.pop("names", None)
-    with suppress(billow.ConfigError):
-        billow.check(config)
+    chain = config["transforms"]["chain"]
+    chain[:] = [stage for stage in chain if not stage["use"].endswith("Parameters")]
+    billow.check(config, "learners.model.network.extra_channels=0")
     assert "'1,100' has a comma" in caplog.text
 
 

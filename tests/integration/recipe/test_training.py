@@ -17,8 +17,8 @@ from workflow.config.loader import load_config
 from workflow.driver.planning import recipe
 from workflow.driver.planning.load import busy_cores
 from workflow.driver.planning.recipe import with_threads
+from workflow.process import control_groups
 from workflow.state.journal import read_journal
-from workflow.utils import control_groups
 
 SHORT = (
     "limits.steps_before_end=6",

@@ -9,8 +9,8 @@ from workflow.cli import main
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.checks.peak import estimate_peak
 from workflow.driver.launch import load_plan
+from workflow.process import control_groups
 from workflow.runtime import memory
-from workflow.utils import control_groups
 
 GIB = 2**30
 

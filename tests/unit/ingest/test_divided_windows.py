@@ -303,7 +303,7 @@ def test_a_box_that_blows_up_costs_only_its_own_windows(added_singly):
     windows = Windows(CHAINS[0])
     for i in range(12):
         frames = calm_output(i, rng)
-        frames[5] = changed(frames[5], "u", lambda u, i=i: u * (1e6 if i == 7 else 1))
+        frames[5] = changed(frames[5], "u", lambda u, i=i: u * (1e9 if i == 7 else 1))
         windows.add(frames)
     windows.finish()
     dropped = [
@@ -314,8 +314,8 @@ def test_a_box_that_blows_up_costs_only_its_own_windows(added_singly):
 
 
 def leaves_rest(i, frame):
-    """One box moves a little, and the next by a million times more."""
-    size = {3: 1e-6, 4: 1.0}.get(frame.box.index, 0.0) * (i >= 6)
+    """One box moves a little, and the next by a billion times more."""
+    size = {3: 1e-9, 4: 1.0}.get(frame.box.index, 0.0) * (i >= 6)
     return changed(frame, "u", lambda u: size * u)
 
 

@@ -330,14 +330,16 @@ def growing(amplitudes):
 
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("stage", [NextStep, Channels])
-@pytest.mark.parametrize("unstable", [diffusion(0.6), growing(4.0 ** np.arange(14))])
-def test_a_member_that_blows_up_is_kept_out(stage, unstable, together):
+@pytest.mark.parametrize(
+    ("unstable", "largest"), [(diffusion(0.6), 40), (growing(9.0 ** np.arange(14)), 2**26)]
+)
+def test_a_member_that_blows_up_is_kept_out(stage, unstable, largest, together):
     frames = ensemble([diffusion(0.1), unstable, diffusion(0.2), diffusion(0.3)], together=together)
     chain = chains.with_field_check([stage(**U)])
     made = [chains.run(chain, one, seed=0) for one in frames]
     faults = [one.reason for one in made if "unstable" in getattr(one, "reason", "")]
     assert {reason[:8] for reason in faults} == {"member 1"}
-    assert max(np.abs(s.arrays["target"]).max() for s in made if hasattr(s, "arrays")) < 40
+    assert max(np.abs(s.arrays["target"]).max() for s in made if hasattr(s, "arrays")) < largest
 
 
 def test_a_single_simulation_loses_only_what_blew_up():
@@ -360,6 +362,9 @@ def test_a_single_simulation_loses_only_what_blew_up():
         [growing(np.minimum(1, 1e-6 * rate ** np.arange(40))) for rate in (1.5, 1.7, 2, 2.2)],
         [growing(power * np.arange(30) + 1e-12) for power in (100, 0.1, 1, 10)],
         [growing(np.full(9, amplitude)) for amplitude in (1, 0.1, 300, 1)],
+        [growing(np.full(9, amplitude)) for amplitude in (1, 0.1, 1e5, 1)],
+        [growing(np.minimum(1, 1e-6 * rate ** np.arange(40))) for rate in (0.5, 0.9, 2, 0.7, 1)],
+        [growing([1e-5] * 6 + [1] * 6)],
     ],
 )
 def test_physical_growth_and_large_members_are_kept(members):

@@ -13,8 +13,8 @@ from workflow.abilities.transform_abilities import TakesOwnOutput, supports
 from workflow.config.loader import Config, read_run_config
 from workflow.driver.planning.load import busy_cores
 from workflow.errors import ConfigError
+from workflow.process.control_groups import usable_cores
 from workflow.state.checkpoint import list_checkpoints
-from workflow.utils.control_groups import usable_cores
 
 log = logging.getLogger(__name__)
 
