@@ -18,3 +18,13 @@ def test_it_refuses_a_file_with_another_cell_size(tmp_path):
         billow.ConfigError, match=r"spacing is 0\.5 m in x, but the model uses 0\.25"
     ):
         model.predict(tmp_path / "0.5.bp5")
+
+
+def test_it_keeps_a_date_and_the_areas_of_latitudes():
+    contract = billow.load_model(
+        Path(__file__).with_name("contract-4") / "dated.safetensors"
+    ).contract
+    assert contract.date == "2020-01-01"
+    latitude = next(one for one in contract.dimensions["u"] if one.kind == "latitude")
+    edges = np.radians([-90, -10, 10, 40, 90])
+    np.testing.assert_allclose(latitude.sizes, np.diff(np.sin(edges)))
