@@ -42,12 +42,15 @@ def in_score_units(
         return terms_in({})
     scoring, totals = active
     terms = terms_in(scoring.units)
-    of_window = terms if scoring.window_units is None else terms_in(scoring.window_units)
-    if "total" in of_window:  # otherwise the caller reports the mistake
+    if not isinstance(terms.get("total"), Tensor):  # the caller reports the mistake
+        return terms
+    gpus = [terms["total"].device] if terms["total"].is_cuda else []
+    with torch.random.fork_rng(gpus):  # a random loss keeps its later draws
+        of_window = terms if scoring.window_units is None else terms_in(scoring.window_units)
         trained = {}
         if scoring.as_trained is not None and (as_trained or scoring.units):
             trained = as_trained() if as_trained else terms_in({})
-        totals.append((of_window["total"], trained))
+    totals.append((of_window["total"], trained))
     return terms
 
 

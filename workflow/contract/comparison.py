@@ -17,7 +17,7 @@ TIME_TOLERANCE = 0.02  # relative; adaptive time steps meet their output times o
 MESH_FACTOR = 3.0  # by which the edges of another mesh may be longer or shorter
 REGION_MARGIN = 1 / 3  # of its longest side, by which another mesh may reach beyond a region
 SHOWN = 8  # values of a list
-SPACING, SWAPPED = "spacing", "swapped axes"  # topics
+SPACING, UNSTATED, SWAPPED = "spacing", "unstated spacing", "swapped axes"  # topics
 REFUSED = {
     SPACING: "Its convolutions hold only for that cell size",
     SWAPPED: "The axes seem to be swapped",
@@ -197,12 +197,19 @@ def _dimensions(
             for grid in (new, old)
         )
         doubt = "Its predictions are wrong unless the network is independent of the resolution."
-        yield Difference(SPACING, _both("The grid spacing is", *sizes), doubt)
+        is_unstated = any(all(map(_has_unit_cells, grid.values())) for grid in (new, old))
+        topic = UNSTATED if is_unstated else SPACING
+        yield Difference(topic, _both("The grid spacing is", *sizes), doubt)
         return
     for a, b in pairs:
         if a.size and not _is_same_place(a, b, ignores_origin=moved and not b.name):
             text = _both(f"Along {b.name or b.axis}, the grid has", _cells(b), _cells(a))
             yield Difference("region", text, "Check that it suits another region or grid size.")
+
+
+def _has_unit_cells(axis: Dimension) -> bool:
+    """Return whether an axis has the spacing that data gets which states none."""
+    return axis.spacing == 1 and not axis.name
 
 
 def _is_same_place(known: Dimension, found: Dimension, *, ignores_origin: bool) -> bool:

@@ -55,7 +55,7 @@ def test_text_follows_the_type_of_the_default(key, given, expected, warns, caplo
 
 
 def network(residual=None):
-    layers = [kit.conv(), nn.Tanh() if residual else nn.Identity()]
+    layers = [kit.conv(), nn.Softshrink() if residual else nn.Identity()]
     return nn.Sequential(*layers)
 
 
@@ -69,7 +69,7 @@ def test_a_model_that_was_trained_with_the_text_keeps_it(monkeypatch, caplog):
     resumed = billow.resume("run", "limits.max_steps=99", inline=True).summary
     assert resumed["weights_digest"] == whole["weights_digest"]
     assert main(["evaluate", "run", "--plain"]) == main(["export", "run", "--out", "m"]) == 0
-    assert all(isinstance(kit.load(path).network[1], nn.Tanh) for path in ("m", "run"))
+    assert all(isinstance(kit.load(path).network[1], nn.Softshrink) for path in ("m", "run"))
     assert "results are wrong" not in caplog.text
     kit.run(settings, out="new")
     assert isinstance(kit.load("new").network[1], nn.Identity)
