@@ -306,6 +306,13 @@ def test_forcing_that_changes_is_never_reused():
     assert [(s.iteration, s.arrays["input"][1, 0]) for s in made] == [(1, 1), (2, 2), (5, 5)]
 
 
+def test_a_first_interval_that_later_outputs_contradict_is_an_error():
+    frames = [frame(i, {"u": X + i}) for i in (0, 1, 10, 20, 30)]
+    with pytest.raises(ConfigError, match="Set NextStep's 'period' or 'interval_s'"):
+        samples([NextStep(**U)], frames)
+    assert [s.iteration for s in samples([NextStep(**U, period=10)], frames)] == [20, 30]
+
+
 def test_forcing_that_changes_after_it_was_reused_is_an_error():
     frames = [frame(i, {"u": X} | ({} if i % 3 else {"f": X + i})) for i in range(6)]
     with pytest.raises(ConfigError, match=r"'f' has changed .* Write it with every output"):
