@@ -36,10 +36,10 @@ Forward = Callable[[Sequence[Tensor]], Tensor]
 
 
 class _Tried(NamedTuple):
-    """The `axes` with which tiles were right for the weights of a `checksum`."""
+    """The tiles that were right for the weights of a `checksum`; None if the grid is too small."""
 
     checksum: float
-    axes: list[Locality]
+    spans: list[list[Span]] | None
 
 
 # By network and grid, or None if it needs the whole grid.
@@ -70,7 +70,7 @@ def in_tiles(
     # A random network must not use up its draws in vain.
     with seeded_rng(0, inputs[0].device), mapping_large_blocks():
         tried = known[tiles.grid] = _tried(tiles, network, known.get(tiles.grid))
-        spans = tried and locality.divide(tiles.grid, tried.axes)
+        spans = tried and tried.spans
         output = tiles.compute(spans) if spans else None
     if output is not None:
         return output
@@ -95,9 +95,9 @@ def _tried(tiles: _Tiles, network: nn.Module, earlier: _Tried | None) -> _Tried 
         return earlier
     with suppress(Exception):  # a network for one grid refuses others in its own way
         axes = _declared_axes(network, tiles.grid) or tiles.measure()
-        is_divided = locality.divide(tiles.grid, axes) is not None
-        if not is_divided or all(map(tiles.equals_whole, locality.trials(tiles.grid, axes))):
-            return _Tried(checksum, axes)
+        spans = locality.divide(tiles.grid, axes)
+        if spans is None or all(map(tiles.equals_whole, locality.trials(tiles.grid, axes))):
+            return _Tried(checksum, spans)
     return None
 
 

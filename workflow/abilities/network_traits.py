@@ -90,12 +90,12 @@ class NetworkFacts(NamedTuple):
 
     @classmethod
     def of(cls, network: Any) -> NetworkFacts:
-        return cls(traits_of(network), _has_stencil(network), _count_weights(network))
+        traits = traits_of(network)
+        return cls(traits, _has_stencil(network, traits.reach), _count_weights(network))
 
 
-def _has_stencil(network: Any) -> bool:
+def _has_stencil(network: Any, reach: float | None) -> bool:
     """Return whether a network combines a fixed number of neighbouring cells."""
-    reach = traits_of(network).reach
     if reach is not None:
         return 0 < reach < math.inf
     sizes = (getattr(module, "kernel_size", None) for module in network.modules())

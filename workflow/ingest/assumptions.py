@@ -7,7 +7,7 @@ the only process with its values. `workflow.ingest.assumption_check` judges the 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -83,7 +83,7 @@ class Assumptions:
         if stored is None or not self._fits(stored):
             return None
         counts = enumerate(self.repeated)
-        uncopied = [axis for axis, n in counts if n and _differ(lines_along(stored, axis), n)]
+        uncopied = [i for i, n in counts if n and not _count_copies(lines_along(stored, i), [n])]
         field = without_repeats(stored, self.repeated)
         found = {}
         for axis, wraps in enumerate(np.resize(self.periodic, field.ndim - 1)):
@@ -106,12 +106,15 @@ class Assumptions:
         return Integrals(np.array(moments), projection_of(field)[[*self.conserved]])
 
 
-def _differ(lines: Array, count: int) -> bool:
-    """Return whether the last cells of some lines are no copies of their first ones."""
+def _count_copies(lines: Array, counts: Iterable[int]) -> int:
+    """Return the first of these numbers of last cells that are copies of the first ones, or 0."""
     lines = np.nan_to_num(lines)
-    mismatch = _mean_squares(lines[..., -count:] - lines[..., :count])
     allowed = COPIED**2 * _mean_squares(np.diff(lines)) + (8 * ROUNDING) ** 2 * _mean_squares(lines)
-    return bool((mismatch > allowed).any())
+    for count in counts:
+        mismatch = _mean_squares(lines[..., -count:] - lines[..., :count])
+        if not (mismatch > allowed).any():
+            return count
+    return 0
 
 
 def _discontinuity(lines: Array) -> Discontinuity | None:
@@ -131,13 +134,16 @@ def _discontinuity(lines: Array) -> Discontinuity | None:
             if dominance > threshold:
                 found.append(Discontinuity(place >= cells - order, dominance))
     best = max(found, key=lambda one: one.dominance, default=None)
-    counts = range(1, min(MOST_REPEATED, cells - MIN_CELLS) + 1)
-    repeats = next((n for n in counts if not _differ(lines, n)), 0)
-    if best is None and repeats:  # on a coarse grid, such copies cause no dominant kink
+    if best is not None and not best.at_edge:
+        return best
+    repeats = _count_copies(lines, range(1, min(MOST_REPEATED, cells - MIN_CELLS) + 1))
+    if best is not None:
+        return best._replace(repeats=repeats)
+    if repeats:  # on a coarse grid, such copies cause no dominant kink
         with_copies, without = _roughness(lines), _roughness(lines[..., :-repeats])
         if (with_copies > SMOOTHER**2 * without + rounding).any():
             return Discontinuity(True, SMOOTHER, repeats)
-    return best._replace(repeats=repeats) if best is not None and best.at_edge else best
+    return None
 
 
 def _roughness(lines: Array) -> Array:

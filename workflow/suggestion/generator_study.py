@@ -32,8 +32,8 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.suggestion.inventory import Inventory, take_inventory
 from workflow.suggestion.layouts.text import flow
 from workflow.types import Array, Member, StreamState
+from workflow.utils.files import STDERR, STDOUT
 
-STDOUT, STDERR = 1, 2
 FUNCTION = re.compile(r"[\w./-]+:[\w.]+")
 # Arguments that belong to the method or to the output, and not to the physics.
 NUMERICAL = re.compile(
