@@ -12,7 +12,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -67,15 +67,18 @@ def in_tiles(
     known = _KNOWN.setdefault(network, {})
     if known.get(tiles.grid, ()) is None:
         return forward(inputs)
+    is_declared = _declared_axes(network, tiles.grid) is not None
+    output = None
     # A random network must not use up its draws in vain.
     with seeded_rng(0, inputs[0].device), mapping_large_blocks():
         tried = known[tiles.grid] = _tried(tiles, network, known.get(tiles.grid))
         spans = tried and tried.spans
-        output = tiles.compute(spans) if spans else None
+        with nullcontext() if is_declared else suppress(Exception):  # it may refuse their size
+            output = tiles.compute(spans) if spans else None
     if output is not None:
         return output
     known[tiles.grid] = None
-    if (tried is None or spans) and _declared_axes(network, tiles.grid):
+    if (tried is None or spans) and is_declared:
         log.warning(
             "%s sees further than its traits declare, or is random. It gets the whole grid.",
             type(network).__name__,

@@ -186,6 +186,14 @@ def test_it_is_found_once_training_has_switched_it_on():
             assert_equal(in_tiles(lambda x: network(*x), network.eval(), inputs), network(*inputs))
 
 
+def test_a_network_that_refuses_only_the_real_tiles_gets_the_whole_grid():
+    def refuse_small(x):
+        assert max(x.shape[2:]) >= 64
+        return x
+
+    assert_equal(*predictions(Around(refuse_small), (1, 2, 132, 152))[:2])
+
+
 def test_a_random_network_repeats_its_draws_for_a_seed():
     model = Supervised(network=Around(lambda x: x + torch.randn_like(x)))
     network, drawn = model.build().eval(), []
