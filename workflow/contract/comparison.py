@@ -197,8 +197,7 @@ def _dimensions(
             for grid in (new, old)
         )
         doubt = "Its predictions are wrong unless the network is independent of the resolution."
-        is_unstated = any(all(map(_has_unit_cells, grid.values())) for grid in (new, old))
-        topic = UNSTATED if is_unstated else SPACING
+        topic = UNSTATED if all(map(_has_unit_cells, new.values())) else SPACING
         yield Difference(topic, _both("The grid spacing is", *sizes), doubt)
         return
     for a, b in pairs:
