@@ -6,7 +6,6 @@ import inspect
 import logging
 import secrets
 import socket
-import subprocess
 import sys
 import threading
 from dataclasses import dataclass
@@ -19,7 +18,8 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.launch import ConfigLike, PathLike
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.process.spawn import spawn
+from workflow.utils.processes import PYTHON
 
 log = logging.getLogger(__name__)
 
@@ -112,16 +112,12 @@ def start_server(
     key = secrets.token_bytes(32)
     with socket.create_server(("" if host else LOOPBACK, 0), backlog=socket.SOMAXCONN) as listening:
         arguments = [str(folder), str(listening.fileno()), *(["--ray"] if ray else [])]
-        process = subprocess.Popen(
+        process = spawn(
             [*PYTHON, "-m", "workflow.dataset.server", *arguments],
-            stdin=subprocess.PIPE,
+            message=key,
             pass_fds=[listening.fileno()],
             start_new_session=True,  # Ctrl-C goes to the script, which closes the dataset
-            env=python_environment(),
         )
         address = (host or LOOPBACK, listening.getsockname()[1])
-    assert process.stdin is not None
-    with process.stdin:
-        process.stdin.write(key)
     threading.Thread(target=process.wait, name="dataset", daemon=True).start()
     return {"address": address, "key": key, "folder": folder, "normaliser": built.normaliser}

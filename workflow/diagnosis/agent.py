@@ -23,6 +23,7 @@ from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S, Channel
 from workflow.diagnosis.connections import Connections
 from workflow.diagnosis.counters import HostCounters, ProcessCounters
 from workflow.diagnosis.probes import Prober
+from workflow.process.spawn import spawn
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON, python_environment
 
@@ -31,17 +32,13 @@ TICKS = 4  # probes and process states per report
 
 def start_agent(settings: Mapping[str, Any]) -> subprocess.Popen[bytes]:
     """Start an agent on this host; see `Agent` for the settings."""
-    process = subprocess.Popen(
+    return spawn(
         [*PYTHON, "-m", "workflow.diagnosis.agent"],
-        stdin=subprocess.PIPE,  # keeps the secret off the command line
+        environment=python_environment() | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+        message=json.dumps(settings).encode(),
         stdout=subprocess.DEVNULL,
         start_new_session=True,
-        env=python_environment() | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
     )
-    assert process.stdin is not None
-    with process.stdin:
-        process.stdin.write(json.dumps(settings).encode())
-    return process
 
 
 def start_detached_agent(settings: Mapping[str, Any]) -> None:

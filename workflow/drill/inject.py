@@ -15,6 +15,7 @@ import psutil
 from workflow.drill.network import Network
 from workflow.drill.plan import Fault
 from workflow.drill.switch import Impairment
+from workflow.process.spawn import spawn
 
 PERIOD_S = 0.05  # in which a slowed process is suspended and continued once
 
@@ -78,9 +79,7 @@ def slowed(processes: Sequence[psutil.Process], *, factor: float) -> Iterator[No
 def _continuing(processes: Sequence[psutil.Process]) -> subprocess.Popen[bytes]:
     """Return a context that sends SIGCONT at its end, or when this process is killed."""
     command = ["sh", "-c", 'read _; kill -CONT "$@"', "sh", *(str(p.pid) for p in processes)]
-    return subprocess.Popen(
-        command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
-    )
+    return spawn(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
 
 
 def _send(processes: Sequence[psutil.Process], number: int) -> None:

@@ -26,6 +26,7 @@ import psutil
 from workflow.diagnosis.collector import nic_name
 from workflow.drill.switch import Port, Switch
 from workflow.errors import BillowError
+from workflow.process.spawn import spawn
 from workflow.utils.network import INTERFACE
 from workflow.utils.processes import PYTHON, new_ray_credentials, python_environment
 
@@ -120,15 +121,14 @@ class Network(ExitStack):
 
     def _start(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start a process that exits when its input closes, as it does if this one dies."""
-        with (self._folder / "hosts.log").open("ab") as log:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                env=self.environment(),
-                start_new_session=True,
-            )
+        process = spawn(
+            command,
+            environment=self.environment(),
+            log=self._folder / "hosts.log",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
 
         @self.callback
         def stop() -> None:

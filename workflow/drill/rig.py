@@ -9,7 +9,6 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
-from os import getpid
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,8 @@ from workflow.drill.network import Network
 from workflow.drill.plan import Fault
 from workflow.drill.record import FOLDER
 from workflow.errors import RunFailed
-from workflow.process.parent_death import PARENT_PID
+from workflow.process.parent_death import Lifeline
+from workflow.process.spawn import spawn
 from workflow.utils.credentials import protect_credentials
 from workflow.utils.processes import PYTHON, python_environment
 
@@ -71,15 +71,14 @@ class Rig(ExitStack):
             head = network.start_ray(config.cluster.object_store_mb)
             command = [*network.enter(network.hosts[0]), *command, f"cluster.address={head}"]
             environment = network.environment()
-        with (self.folder / FOLDER / "run.log").open("ab") as log:
-            self._driver = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment | {PARENT_PID: str(getpid())},
-                start_new_session=True,
-            )
+        self._lifeline = Lifeline()
+        self._driver = spawn(
+            command,
+            environment=environment,
+            log=self.folder / FOLDER / "run.log",
+            lifeline=self._lifeline,
+            start_new_session=True,
+        )
         self.callback(self._stop)
 
     def _stop(self) -> None:

@@ -25,6 +25,7 @@ from workflow.ensemble.members import fill_in, producer_spec
 from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import BillowError, NodeLost, sanitise_text
 from workflow.process.control_groups import usable_cores
+from workflow.process.spawn import spawn
 from workflow.runtime.ray_private import fork_server
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
@@ -143,8 +144,7 @@ class ProcessAttempt:
         shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
         is_live = self._output.suffix == ".sst"  # the member may be any ADIOS2 program
         self._folder.mkdir(permissions(0o777) if is_live else 0o777, parents=True)
-        self._log.parent.mkdir(exist_ok=True)
-        self._guard = subprocess.Popen(GUARD, stdin=subprocess.PIPE, process_group=0)
+        self._guard = spawn(GUARD, stdin=subprocess.PIPE, process_group=0)
         try:
             self._process = self._start(source, member, attempt)
         except OSError as e:
@@ -173,16 +173,13 @@ class ProcessAttempt:
             command += [*forking, *PYTHON, member_main.__file__, *arguments]
             inherited |= variables
             inherited.pop("RAY_RAYLET_PID", None)  # the launcher would take that for its parent
-        with self._log.open("ab") as file:
-            return subprocess.Popen(
-                command,
-                cwd=None if source.producer else self._folder,
-                env=inherited | environment,
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-                process_group=self._guard.pid,
-            )
+        return spawn(
+            command,
+            environment=inherited | environment,
+            log=self._log,
+            cwd=None if source.producer else self._folder,
+            process_group=self._guard.pid,
+        )
 
     def _hosting(self, producer: Mapping[str, Any]) -> Hosting:
         """Ranks get processes of their own unless they would share a single core."""

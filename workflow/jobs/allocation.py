@@ -33,6 +33,7 @@ from workflow.jobs.slurm_commands import allocated_nodes
 from workflow.jobs.slurm_options import LAYOUT
 from workflow.jobs.steps import Steps
 from workflow.process.host import on_host
+from workflow.process.spawn import spawn
 from workflow.runtime.memory import replay_budget_mb
 from workflow.utils import gpus
 from workflow.utils.network import local_addresses
@@ -86,8 +87,12 @@ class Allocation:
         words.append(f"--first={self.nodes[0]}")
         # Also on one node, as only a step gets the credentials for Slingshot, and early signals.
         words = on_host([*self._steps.ray(), *self._settings.container_words, *words])
-        ray = self._ray = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self.environment, bufsize=0
+        ray = self._ray = spawn(
+            words,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            environment=self.environment,
+            bufsize=0,
         )
         listener = threading.Thread(target=self._listen, args=(ray.stdout,), daemon=True)
         listener.start()
@@ -168,14 +173,7 @@ class Allocation:
     ) -> subprocess.Popen[bytes]:
         step = [*self._steps.ranks(nodes, tasks), *words]
         log.info("Starting the simulation (output: %s): %s", SIMULATION_LOG, shlex.join(step))
-        with (self._folder / SIMULATION_LOG).open("ab") as output:
-            return subprocess.Popen(
-                on_host(step),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=self.environment,
-            )
+        return spawn(on_host(step), environment=self.environment, log=self._folder / SIMULATION_LOG)
 
     def _await(self, names: Sequence[str], hopeless: Callable[[], bool]) -> None:
         until = time.monotonic() + START_S

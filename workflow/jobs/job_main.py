@@ -17,7 +17,6 @@ import argparse
 import logging
 import os
 import signal
-import subprocess
 import sys
 import time
 from contextlib import closing, suppress
@@ -43,6 +42,7 @@ from workflow.jobs.settings import SlurmSettings, flag, flag_action, load_settin
 from workflow.jobs.simulation import Simulation
 from workflow.jobs.submitted_code import changed_code
 from workflow.process.signals import STOPS, WARNINGS
+from workflow.process.spawn import spawn
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.divergence import describe_divergence
 from workflow.state.liveness import ending_kind, read_summary
@@ -172,7 +172,7 @@ class Supervisor:
         )
         environment = allocation.driver_environment() | context.environment()
         asked = False
-        driver = subprocess.Popen(words, stdin=subprocess.DEVNULL, env=environment)
+        driver = spawn(words, environment=environment)
         try:
             while (code := driver.poll()) is None:
                 if self._simulation is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -16,12 +15,13 @@ import numpy as np
 from workflow import streams
 from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError
-from workflow.process.parent_death import PARENT_PID, exit_with_parent
+from workflow.process.parent_death import Lifeline, exit_with_parent
+from workflow.process.spawn import spawn
 from workflow.streams.backpressure import Backpressure
 from workflow.streams.sst.contact import Contact, read_contact
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 from workflow.utils.files import nearest_existing
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import PYTHON
 
 STEPS = 3
 DEADLINE_S = 60.0  # for the writer to start, and for the transfer
@@ -61,8 +61,8 @@ class ProbeWriter:
         existing = nearest_existing(folder)
         place = existing if os.access(existing, os.W_OK) else None
         self._path = Path(tempfile.mkdtemp(prefix=".billow-doctor-", dir=place)) / "doctor.sst"
-        environment = python_environment() | {PARENT_PID: str(os.getpid())}
-        self._process = subprocess.Popen([*PYTHON, "-m", __name__, self._path], env=environment)
+        self._lifeline = Lifeline()
+        self._process = spawn([*PYTHON, "-m", __name__, self._path], lifeline=self._lifeline)
 
     def contact(self) -> Contact:
         """Wait for the stream's contact. Raise OSError if none appears."""

@@ -19,10 +19,11 @@ from workflow.arrays.digests import digest_of
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.loggers.progress import FOLDER, LoggerProgress
+from workflow.process.spawn import spawn
 from workflow.state.file_times import SECOND_NS
 from workflow.state.journal import Journal, encode, run_file
 from workflow.utils.commands import billow_command
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import PYTHON
 
 log = logging.getLogger(__name__)
 
@@ -52,16 +53,12 @@ class LoggerProcess:
         self._reported: set[str] = set()
         self._earlier_ns = _backdate(self._file)
         self._goal = 0, time.monotonic()  # a size of the journal, and when it was reached
-        self._file.parent.mkdir(exist_ok=True)
-        with self._log.open("ab") as output:
-            self._process = subprocess.Popen(
-                [*PYTHON, "-m", "workflow.loggers.follower", run_file(folder), self._file],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                env=python_environment(),
-                start_new_session=True,  # so that Ctrl-C does not cost it the last steps
-            )
+        self._process = spawn(
+            [*PYTHON, "-m", "workflow.loggers.follower", run_file(folder), self._file],
+            log=self._log,
+            stdin=subprocess.PIPE,
+            start_new_session=True,  # so that Ctrl-C does not cost it the last steps
+        )
         self._sending = self._send(json.dumps({"logger": spec, "config": config}).encode() + b"\n")
 
     def check(self) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from workflow.page.reader import PageReader
 from workflow.page.server import PageServer, listen, read_assets
+from workflow.process.spawn import spawn
 from workflow.state.liveness import SUMMARY
 from workflow.utils.files import replacing
 from workflow.utils.processes import PYTHON, python_environment
@@ -77,17 +78,13 @@ def start_cache_updater(folder: Path) -> None:
 
 
 def _process(folder: Path, listening: int, token: str = "") -> subprocess.Popen[bytes]:
-    (folder / LOG).parent.mkdir(exist_ok=True)
-    with (folder / LOG).open("ab") as errors:
-        return subprocess.Popen(
-            [*PYTHON, "-m", __name__, str(listening), str(folder), str(os.getpid())],
-            pass_fds=[] if listening == NO_PAGE else [listening],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=errors,
-            env={**python_environment(), "OMP_NUM_THREADS": "1", TOKEN: token},
-            start_new_session=True,  # Ctrl-C is for the run
-        )
+    return spawn(
+        [*PYTHON, "-m", __name__, str(listening), str(folder), str(os.getpid())],
+        environment=python_environment() | {"OMP_NUM_THREADS": "1", TOKEN: token},
+        log=folder / LOG,
+        pass_fds=[] if listening == NO_PAGE else [listening],
+        start_new_session=True,  # Ctrl-C is for the run
+    )
 
 
 def serve(listening: socket.socket, folder: Path, run: int, token: str) -> None:

@@ -1,1 +1,1 @@
-"""Processes: helpers that serve one object, their channel, signals, and exit with the parent."""
+"""Processes: their start and end, helpers that serve one object, their channel, and signals."""

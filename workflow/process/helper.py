@@ -10,13 +10,11 @@ its owner. It is killed when the owner closes it, drops it or dies.
 
 from __future__ import annotations
 
-import os
 import select
 import signal
 import socket
 import subprocess
 import time
-import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, TypeVarTuple
@@ -25,14 +23,11 @@ import psutil
 
 from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
+from workflow.process.parent_death import Lifeline
 from workflow.process.service import Call, Reply, Service
 from workflow.process.signals import STOPS
-from workflow.utils.processes import (
-    PYTHON,
-    is_alive,
-    python_environment,
-    reserve_standard_descriptors,
-)
+from workflow.process.spawn import spawn
+from workflow.utils.processes import PYTHON, is_alive, reserve_standard_descriptors
 
 S = TypeVar("S", bound=Service)
 R = TypeVar("R")
@@ -93,6 +88,7 @@ class HelperProcess(Generic[S]):
         self._channel = SharedMemoryChannel(ours, copy_below_bytes=copy_below_bytes)
         self._poller = select.poll()
         self._poller.register(ours, select.POLLIN)
+        self._lifeline = Lifeline()
         with theirs:
             try:
                 self._process = self._start(service, theirs.fileno(), quiet, environment)
@@ -116,38 +112,18 @@ class HelperProcess(Generic[S]):
     def _start(
         self, service: type[S], channel_fd: int, quiet: bool, environment: Mapping[str, str] | None
     ) -> subprocess.Popen[bytes]:
-        # The helper dies when this pipe closes, which the kernel does if this process dies.
-        their_end, our_end = os.pipe()
-        self._close_pipe = weakref.finalize(self, os.close, our_end)
-        self._close_pipe.atexit = False  # an exit handler may still want to close a stream
-        _helpers.add(self)
-        command = [
-            *PYTHON,
-            "-m",
-            "workflow.process.helper_main",
-            f"{service.__module__}:{service.__qualname__}",
-            str(channel_fd),
-            str(their_end),
-            self._mode,
-        ]
+        name = f"{service.__module__}:{service.__qualname__}"
         output = subprocess.DEVNULL if quiet else None
-        # The helper inherits this mask and keeps it. SIG_IGN would not do: it comes too late for a
-        # process that is starting, and SST replaces it with a SIGINT handler that exits.
-        blocked = signal.valid_signals() - JOB_CONTROL if self._mode == "hidden" else STOPS
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
-        try:
-            return subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                pass_fds=[channel_fd, their_end],
-                start_new_session=self._mode == "detached",
-                env=environment or python_environment(),
-            )
-        finally:
-            os.close(their_end)
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return spawn(
+            [*PYTHON, "-m", "workflow.process.helper_main", name, str(channel_fd), self._mode],
+            environment=environment,
+            blocked=signal.valid_signals() - JOB_CONTROL if self._mode == "hidden" else STOPS,
+            lifeline=self._lifeline,
+            pass_fds=[channel_fd],
+            stdout=output,
+            stderr=output,
+            start_new_session=self._mode == "detached",
+        )
 
     def call(
         self,
@@ -235,17 +211,5 @@ class HelperProcess(Generic[S]):
     def close(self) -> None:
         """End the process and free the shared memory. Received arrays remain valid. Idempotent."""
         self._channel.close()
-        self._close_pipe()
+        self._lifeline.cut()
         self.kill()
-
-
-_helpers: weakref.WeakSet[HelperProcess[Any]] = weakref.WeakSet()
-
-
-def _close_inherited_pipes() -> None:
-    """Keep a forked process, such as a worker of a pool, from keeping the helpers alive."""
-    for helper in _helpers:
-        helper._close_pipe()
-
-
-os.register_at_fork(after_in_child=_close_inherited_pipes)

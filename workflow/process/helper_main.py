@@ -1,6 +1,6 @@
 """Entry point of a `HelperProcess`.
 
-python -m workflow.process.helper_main SERVICE CHANNEL_FD OWNER_PIPE_FD attached|detached|hidden
+python -m workflow.process.helper_main SERVICE CHANNEL_FD attached|detached|hidden
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import socket
 import sys
 import traceback
 
-from workflow.process.parent_death import exit_with_pipe
+from workflow.process.parent_death import exit_with_parent
 from workflow.utils.processes import reserve_standard_descriptors
 
 # Destructors could end a stream as if it were complete, or crash after a damaged file. So the
@@ -21,14 +21,14 @@ _services: list[object] = []
 
 def main() -> None:
     """Serve calls until the owner leaves; never returns."""
-    service_path, channel_fd, owner_pipe, mode = sys.argv[1:]
+    service_path, channel_fd, mode = sys.argv[1:]
     detached = mode == "detached"
     if mode != "attached" and os.fork():  # an orphan is not among its owner's children
         os._exit(0)
     reserve_standard_descriptors()
     code = 0
     try:
-        _serve(service_path, int(channel_fd), int(owner_pipe), detached=detached)
+        _serve(service_path, int(channel_fd), detached=detached)
     except (EOFError, ConnectionError):
         pass  # the owner has left
     except Exception:
@@ -37,9 +37,9 @@ def main() -> None:
     os._exit(code)
 
 
-def _serve(service_path: str, channel_fd: int, owner_pipe: int, *, detached: bool) -> None:
+def _serve(service_path: str, channel_fd: int, *, detached: bool) -> None:
     if not detached:
-        exit_with_pipe(owner_pipe)
+        exit_with_parent()
     # NumPy starts threads, so these imports must follow the fork.
     from workflow.process.channel import SharedMemoryChannel
     from workflow.process.service import Reply, Service
@@ -53,7 +53,7 @@ def _serve(service_path: str, channel_fd: int, owner_pipe: int, *, detached: boo
         channel.send(Reply(os.getpid()))
         if detached:
             first_reply = service.execute(channel.receive())
-            exit_with_pipe(owner_pipe)
+            exit_with_parent()
             channel.send(first_reply)
         while True:
             service.serve(channel)

@@ -2,35 +2,56 @@
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
-import logging
 import os
 import select
 import signal
+import weakref
 
-log = logging.getLogger(__name__)
+from workflow.utils.processes import reserve_standard_descriptors
 
-SET_PARENT_DEATH_SIGNAL = 1  # prctl option, Linux only
-PARENT_PID = "BILLOW_PARENT_PID"  # set by the parent, which may die while this process starts
+LIFELINE = "BILLOW_LIFELINE"  # environment variable: the descriptor of the child's end
+
+
+class Lifeline:
+    """A pipe to one child; see `spawn`. The child is killed when the parent's end closes.
+
+    That happens when the parent calls `cut`, drops this object or dies. It does not depend on the
+    thread that started the child, and it reaches an orphan too.
+    """
+
+    def __init__(self) -> None:
+        reserve_standard_descriptors()
+        self.child_end, parent_end = os.pipe()
+        self.cut = weakref.finalize(self, os.close, parent_end)
+        self.cut.atexit = False  # an exit handler may still want to close a stream
+        _lifelines.add(self)
+
+
+_lifelines: weakref.WeakSet[Lifeline] = weakref.WeakSet()
+
+
+def _close_inherited_ends() -> None:
+    """Keep a forked process, such as a worker of a pool, from keeping the children alive."""
+    for lifeline in _lifelines:
+        lifeline.cut()
+
+
+os.register_at_fork(after_in_child=_close_inherited_ends)
 
 
 def exit_with_parent() -> None:
-    """Have the kernel kill this process when its parent exits for any reason."""
-    parent = int(os.environ.pop(PARENT_PID, os.getppid()))
-    try:
-        ctypes.CDLL(None, use_errno=True).prctl(SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
-    except (OSError, AttributeError):
-        log.info("this system does not support killing a process when its parent dies")
-    if os.getppid() != parent:
-        os._exit(3)
+    """Have the kernel kill this process when its `Lifeline` closes, if it was given one.
+
+    Raises:
+        EOFError: It has already closed.
+    """
+    if descriptor := os.environ.pop(LIFELINE, None):
+        exit_with_pipe(int(descriptor))
 
 
 def exit_with_pipe(pipe: int) -> None:
     """Have the kernel kill this process when the other end of a pipe is closed.
-
-    Unlike `exit_with_parent`, this does not depend on the thread that started the process, and it
-    works in an orphan.
 
     Raises:
         EOFError: The other end is already closed.
@@ -41,4 +62,4 @@ def exit_with_pipe(pipe: int) -> None:
     poller = select.poll()
     poller.register(pipe, select.POLLIN)
     if poller.poll(0):
-        raise EOFError
+        raise EOFError("The process that started this one has ended.")

@@ -14,6 +14,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from workflow.process.spawn import spawn
+
 CHILD = """
 import os, select, signal, sys
 pid, seconds, words = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3]
@@ -28,13 +30,6 @@ if not ready and os.getppid() == pid:
 @contextmanager
 def kill_on_timeout(seconds: float, *, words: str) -> Iterator[None]:
     """Print `words` and SIGKILL this process if the body takes longer than `seconds`."""
-    child = subprocess.Popen(
-        [sys.executable, "-I", "-S", "-c", CHILD, str(os.getpid()), str(seconds), words],
-        stdin=subprocess.PIPE,
-    )
-    try:
+    command = [sys.executable, "-I", "-S", "-c", CHILD, str(os.getpid()), str(seconds), words]
+    with spawn(command, stdin=subprocess.PIPE):  # leaving closes the pipe, which ends the child
         yield
-    finally:
-        assert child.stdin is not None
-        child.stdin.close()
-        child.wait()

@@ -6,14 +6,14 @@ Each restart generation has a new process and path, so readers never connect to 
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from workflow.process.parent_death import PARENT_PID
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.process.parent_death import Lifeline
+from workflow.process.spawn import spawn
+from workflow.utils.processes import PYTHON
 
 STOP_S = 10.0  # grace period between SIGTERM and SIGKILL
 
@@ -37,17 +37,14 @@ class _EpochProcess:
         return self._process.pid if self._process else None
 
     def _start(self, module: str, arguments: Sequence[str]) -> None:
-        self.log.parent.mkdir(parents=True, exist_ok=True)
         command = [*PYTHON, "-m", module, str(self._folder), "--epoch", str(self.epoch)]
-        with self.log.open("ab") as log:
-            self._process = subprocess.Popen(
-                [*command, *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C goes to the driver, which stops it cleanly
-                env=python_environment() | {PARENT_PID: str(os.getpid())},
-            )
+        self._lifeline = Lifeline()
+        self._process = spawn(
+            [*command, *arguments],
+            log=self.log,
+            lifeline=self._lifeline,
+            start_new_session=True,  # Ctrl-C goes to the driver, which stops it cleanly
+        )
 
     def exit_code(self) -> int | None:
         """Return the exit code, the negated signal number if killed, or None while running."""

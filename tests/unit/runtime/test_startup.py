@@ -1,26 +1,17 @@
 """Failures and delays while a process is still starting."""
 
 import json
-import os
 import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
 
-from workflow.process import parent_death
 from workflow.runtime import dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.runtime.ray_private import launcher
 
 pytestmark = pytest.mark.no_forks
-
-
-@pytest.mark.parametrize(("parent", "code"), [(os.getpid, 0), (os.getppid, 3)])
-def test_a_process_exits_if_its_parent_changed_before_it_could_check(parent, code):
-    program = f"from {parent_death.__name__} import exit_with_parent; exit_with_parent()"
-    environment = os.environ | {parent_death.PARENT_PID: str(parent())}
-    assert subprocess.run([sys.executable, "-c", program], env=environment).returncode == code
 
 
 @pytest.mark.parametrize(("started_s", "killed_s"), [(30, 35), (None, dispatcher.STARTUP_S + 5)])

@@ -10,7 +10,6 @@ built-in simulation are forks too.
 from __future__ import annotations
 
 import json
-import signal
 import socket
 import subprocess
 import sys
@@ -18,7 +17,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from workflow.process.parent_death import Lifeline
 from workflow.process.signals import STOPS
+from workflow.process.spawn import spawn
 from workflow.runtime.ray_private import launcher
 from workflow.runtime.ray_private.launcher import FORK_SERVERS
 from workflow.runtime.ray_private.versions import is_tested
@@ -119,18 +120,16 @@ def running(modules: Sequence[str], environment: Mapping[str, str]) -> Iterator[
         listener.bind("")  # an unused abstract address
         listener.listen(socket.SOMAXCONN)  # requests wait here until the imports are done
         address = listener.getsockname()[1:].decode()
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # as in Ray's other processes
-        try:
-            server = subprocess.Popen(
-                [*PYTHON, "-m", SERVER_MODULE, str(listener.fileno()), *modules],
-                stdin=subprocess.PIPE,  # it dies when this closes
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,  # an error recurs in the actors, which report it
-                pass_fds=[listener.fileno()],
-                env=environment,
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        lifeline = Lifeline()
+        server = spawn(
+            [*PYTHON, "-m", SERVER_MODULE, str(listener.fileno()), *modules],
+            environment=environment,
+            blocked=STOPS,  # as in Ray's other processes
+            lifeline=lifeline,
+            pass_fds=[listener.fileno()],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,  # an error recurs in the actors, which report it
+        )
     with server:
         _servers[address] = environment.get(TUNABLES, "")
         _processes.append(server)

@@ -16,7 +16,7 @@ import socket
 import sys
 from collections.abc import Mapping
 
-from workflow.process.parent_death import exit_with_parent, exit_with_pipe
+from workflow.process.parent_death import Lifeline, exit_with_parent, exit_with_pipe
 from workflow.process.signals import STOPS
 from workflow.runtime.ray_private.launcher import AGENT, EXIT_CODE, MEMBER, peer_of
 
@@ -30,7 +30,7 @@ READ_ON_IMPORT = (
 def main() -> None:
     """Import the modules, and run the script of each request in a fork."""
     listener_fd, *modules = sys.argv[1:]
-    exit_with_pipe(sys.stdin.fileno())
+    exit_with_parent()
     gc.disable()
     for module in modules:
         importlib.import_module(module)
@@ -74,11 +74,12 @@ def _fork_for_each(listener: socket.socket) -> socket.socket:
 
 def _report_exit_of_fork(line: socket.socket) -> None:
     """Return in a further fork, as only its parent can learn that a signal has killed it."""
+    lifeline = Lifeline()
     if child := os.fork():
         _, status = os.waitpid(child, 0)
         line.send(EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
         os._exit(0)
-    exit_with_parent()
+    exit_with_pipe(lifeline.child_end)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
 
 
