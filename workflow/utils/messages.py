@@ -6,11 +6,13 @@ import json
 import os
 import socket
 from collections.abc import Mapping
-from multiprocessing.connection import Connection, answer_challenge, deliver_challenge
+from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from workflow.utils.tcp import authenticate
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -31,9 +33,7 @@ class Channel:
         connected.setblocking(True)
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._connection: Connection[Any, Any] = Connection(connected.detach())
-        steps = [deliver_challenge, answer_challenge]
-        for step in steps if server else reversed(steps):
-            step(self._connection, key)
+        authenticate(self._connection, key, server=server)
 
     @classmethod
     def connect(cls, address: tuple[str, int], key: bytes) -> Channel:

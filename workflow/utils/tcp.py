@@ -1,9 +1,7 @@
 """TCP messages between the processes of a run: a header (kind, length), then raw bytes.
 
-Both sides prove that they know the run's token without transmitting it:
-    listener   HELLO     a random challenge                          or REFUSED with a reason
-    caller     ANSWER    its own challenge and its HMAC of both
-    listener   WELCOME   its HMAC of both challenges                 or REFUSED with a reason
+Both sides prove that they know the run's token without transmitting it, by the challenges of
+`multiprocessing.connection`. A listener may instead send REFUSED with a reason.
 
 Received data is never unpickled or executed. Traffic is not encrypted, so use a tunnel on untrusted
 networks.
@@ -18,14 +16,13 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import hashlib
-import hmac
-import secrets
 import select
 import socket
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
+from multiprocessing import AuthenticationError
+from multiprocessing.connection import answer_challenge, deliver_challenge
 from typing import Any
 
 import numpy as np
@@ -38,7 +35,6 @@ TEXT = 1 << 16  # maximum size of a text message in bytes
 CHECK_S = 0.1
 HANDSHAKE_S = 5.0
 SILENT_S = 4
-_CHALLENGE = 32  # bytes
 
 Idle = Callable[[], None]
 
@@ -46,9 +42,7 @@ Idle = Callable[[], None]
 class MessageKind(enum.IntEnum):
     """The message type in a header."""
 
-    HELLO = 1
-    ANSWER = 2
-    WELCOME = 3
+    HANDSHAKE = 3
     REFUSED = 4
     JOIN = 5  # from here on between the hosts of a simulation: see producers/parallel/hosts.py
     SETUP = 6
@@ -89,9 +83,9 @@ class Connection:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        quiet = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
-        for option, value in ((quiet, SILENT_S - 2), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", 2)):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_S - 2)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 2)
 
     def fileno(self) -> int:
         return self._sock.fileno()
@@ -319,8 +313,11 @@ def accept(listener: socket.socket, token: str, *, idle: Idle) -> Connection:
         idle()
     sock, place = listener.accept()
     wire = Connection(sock, f"{place[0]}:{place[1]}")
-    with closed_on_error(wire):
-        _examine(wire, token)
+    try:
+        with closed_on_error(wire):
+            authenticate(_Handshake(wire), token.encode(), server=True)
+    except AuthenticationError as e:
+        raise ConfigError(f"{wire.peer} was refused: its token is wrong") from e
     return wire
 
 
@@ -332,19 +329,6 @@ def closed_on_error(wire: Connection) -> Iterator[None]:
     except BaseException:
         wire.close()
         raise
-
-
-def _examine(wire: Connection, token: str) -> None:
-    """Perform the listener's side of the handshake."""
-    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} did not authenticate in time")
-    mine = secrets.token_bytes(_CHALLENGE)
-    wire.send(MessageKind.HELLO, mine, idle=patience)
-    _, response = wire.receive(MessageKind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
-    theirs, proof = bytes(response[:_CHALLENGE]), bytes(response[_CHALLENGE:])
-    if not hmac.compare_digest(proof, _proof(token, b"caller", mine, theirs)):
-        refuse(wire, "the token is wrong. Use the one that the producer printed.")
-        raise ConfigError(f"{wire.peer} was refused: its token is wrong")
-    wire.send(MessageKind.WELCOME, _proof(token, b"listener", mine, theirs), idle=patience)
 
 
 def connect(address: str, token: str) -> Connection:
@@ -361,27 +345,51 @@ def connect(address: str, token: str) -> Connection:
     except OSError as e:
         raise StreamTimeout(f"cannot connect to {address}: {e.strerror or e}") from e
     wire = Connection(sock, address)
-    with closed_on_error(wire):
-        _introduce(wire, token)
+    try:
+        with closed_on_error(wire):
+            authenticate(_Handshake(wire), token.encode(), server=False)
+    except AuthenticationError as e:
+        raise ConfigError(
+            f"{address}: the token is wrong. Use the one that the producer printed, and check the "
+            "address."
+        ) from e
     return wire
 
 
-def _introduce(wire: Connection, token: str) -> None:
-    """Perform the caller's side of the handshake."""
-    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} did not finish the handshake in time")
-    kind, theirs = wire.receive(MessageKind.HELLO, MessageKind.REFUSED, idle=patience)
-    if kind is MessageKind.HELLO:
-        mine = secrets.token_bytes(_CHALLENGE)
-        wire.send(
-            MessageKind.ANSWER, mine, _proof(token, b"caller", bytes(theirs), mine), idle=patience
-        )
-        kind, proof = wire.receive(MessageKind.WELCOME, MessageKind.REFUSED, idle=patience)
-        if kind is MessageKind.WELCOME:
-            if not hmac.compare_digest(proof, _proof(token, b"listener", bytes(theirs), mine)):
-                raise ConfigError(f"{wire.peer} does not know the token. Check the address.")
-            return
-        theirs = proof
-    raise ConfigError(f"{wire.peer} refused: {decode_text(theirs)}")
+def authenticate(connection: Any, key: bytes, *, server: bool) -> None:
+    """Have both ends prove that they know `key`, or raise AuthenticationError.
+
+    `connection` needs the methods `send_bytes` and `recv_bytes`. Each role has a key of its own, so
+    that a false server cannot have one client answer the challenge of another.
+    """
+    client_key, server_key = key + b"client", key + b"server"
+    try:
+        if server:
+            deliver_challenge(connection, client_key)
+            answer_challenge(connection, server_key)
+        else:
+            answer_challenge(connection, client_key)
+            deliver_challenge(connection, server_key)
+    except AssertionError as e:  # how Python 3.11 rejects a malformed challenge
+        raise AuthenticationError(e) from e
+
+
+class _Handshake:
+    """Carries the messages of `authenticate` over a connection, for HANDSHAKE_S in total."""
+
+    def __init__(self, wire: Connection) -> None:
+        self._wire = wire
+        self._idle = timeout_after(HANDSHAKE_S, f"{wire.peer} did not finish the handshake in time")
+
+    def send_bytes(self, data: bytes) -> None:
+        self._wire.send(MessageKind.HANDSHAKE, data, idle=self._idle)
+
+    def recv_bytes(self, limit: int) -> bytes:
+        kinds = MessageKind.HANDSHAKE, MessageKind.REFUSED
+        kind, payload = self._wire.receive(*kinds, limit=limit, idle=self._idle)
+        if kind is MessageKind.REFUSED:
+            raise ConfigError(f"{self._wire.peer} refused: {decode_text(payload)}")
+        return bytes(payload)
 
 
 def refuse(wire: Connection, why: str) -> None:
@@ -394,7 +402,3 @@ def refuse(wire: Connection, why: str) -> None:
 def decode_text(payload: bytes | bytearray) -> str:
     """Decode a payload as a single line of text."""
     return " ".join(bytes(payload).decode(errors="replace").split())
-
-
-def _proof(token: str, who: bytes, listener: bytes, caller: bytes) -> bytes:
-    return hmac.digest(token.encode(), who + listener + caller, hashlib.sha256)

@@ -3,6 +3,7 @@
 import socket
 import struct
 import threading
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -178,51 +179,64 @@ def test_who_knows_the_token_comes_in(listener):
 
 def test_a_wrong_token_is_refused_and_both_sides_say_so(listener):
     accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
-    with pytest.raises(ConfigError, match="refused: the token is wrong"):
+    with pytest.raises(ConfigError, match=": the token is wrong"):
         tcp.connect(address(listener), "another token")
     with pytest.raises(ConfigError, match="was refused: its token is wrong"):
         accepted()
 
 
-def test_the_token_does_not_travel(listener):
-    heard = []
+def hear(wire):
+    return bytes(wire.receive(MessageKind.HANDSHAKE, idle=patience())[1])
 
-    def eavesdrop():
-        sock, _ = listener.accept()
-        with sock:
-            sock.sendall(HEADER.pack(MessageKind.HELLO, 32) + bytes(32))
-            heard.append(sock.recv(HEADER.size + 64, socket.MSG_WAITALL))
 
+def call(listener):
+    """Start a caller. Return the listener's end of its connection, and a wait for the call."""
+    called = in_a_thread(lambda: tcp.connect(address(listener), TOKEN))
     listener.setblocking(True)
-    stolen = in_a_thread(eavesdrop)
+    return closing(Connection(listener.accept()[0], "the caller")), called
+
+
+def test_a_false_listener_learns_no_token_and_cannot_use_another_callers_answer(listener):
+    (one, first_call), (other, second_call) = call(listener), call(listener)
+    with one as first, other as second:
+        first.send(MessageKind.HANDSHAKE, b"#CHALLENGE#" + bytes(20))
+        answer = hear(first)
+        first.send(MessageKind.HANDSHAKE, b"#WELCOME#")
+        challenge = hear(first)
+        second.send(MessageKind.HANDSHAKE, challenge)
+        first.send(MessageKind.HANDSHAKE, hear(second))
+        with pytest.raises(ConfigError, match="the token is wrong"):
+            first_call()
     with pytest.raises(StreamBroken):
+        second_call()
+    assert TOKEN.encode() not in answer + challenge
+
+
+def test_a_malformed_challenge_is_refused(listener):
+    end, called = call(listener)
+    with end as wire:
+        wire.send(MessageKind.HANDSHAKE, bytes(32))
+        with pytest.raises(ConfigError, match="the token is wrong"):
+            called()
+
+
+def test_a_silent_peer_ends_the_handshake(listener, monkeypatch):
+    monkeypatch.setattr(tcp, "HANDSHAKE_S", 0.2)
+    late = "did not finish the handshake in time"
+    with (
+        socket.create_connection(listener.getsockname()[:2]),
+        pytest.raises(StreamTimeout, match=late),
+    ):
+        tcp.accept(listener, TOKEN, idle=patience())
+    with pytest.raises(StreamTimeout, match=late):
         tcp.connect(address(listener), TOKEN)
-    stolen()
-    assert len(heard[0]) == HEADER.size + 64  # a challenge and a proof
-    assert TOKEN.encode() not in heard[0]
-
-
-def test_a_listener_that_does_not_know_the_token_is_found_out(listener):
-    def pretend():
-        sock, _ = listener.accept()
-        with sock:
-            sock.sendall(HEADER.pack(MessageKind.HELLO, 32) + bytes(32))
-            sock.recv(4096)
-            sock.sendall(HEADER.pack(MessageKind.WELCOME, 32) + bytes(32))
-            sock.recv(1)
-
-    listener.setblocking(True)
-    pretender = in_a_thread(pretend)
-    with pytest.raises(ConfigError, match="does not know the token"):
-        tcp.connect(address(listener), TOKEN)
-    pretender()
 
 
 def test_a_caller_that_speaks_something_else_is_told_apart(listener):
     accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
     with socket.create_connection(listener.getsockname()[:2]) as sock:
         sock.sendall(struct.pack("<16s", b"GET / HTTP/1.1\r\n"))
-        with pytest.raises(DataError, match="expected message ANSWER"):
+        with pytest.raises(DataError, match="expected message HANDSHAKE"):
             accepted()
 
 
