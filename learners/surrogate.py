@@ -78,7 +78,7 @@ from workflow.state.source_facts import resume_arrays, source_facts, stored_extr
 from workflow.types import Array
 from workflow.utils.commands import billow_command
 from workflow.utils.credentials import hide_credentials, hide_in_text
-from workflow.utils.files import check_new_path
+from workflow.utils.files import check_new_path, replacing
 from workflow.utils.install import install_command
 from workflow.utils.prefixes import under as under
 from workflow.utils.tracebacks import describe_error
@@ -588,13 +588,11 @@ def file_header(
 
 def write_file(out: Path, content: bytes) -> None:
     """Write a file atomically; raise ConfigError if that fails."""
-    torn = out.with_name(f".{out.name}.torn")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        torn.write_bytes(content)
-        torn.replace(out)
+        with replacing(out) as new:
+            new.write_bytes(content)
     except OSError as e:
-        torn.unlink(missing_ok=True)
         raise ConfigError(f"--out {out}: cannot write it: {e}.") from e
 
 

@@ -9,6 +9,7 @@ from pydantic import BaseModel, Field, ValidationError, computed_field
 
 from workflow.diagnosis.store import FOLDER
 from workflow.errors import DataError
+from workflow.utils.files import replacing
 
 FILE = f"{FOLDER}/diagnosis.json"
 ACT = f"{FOLDER}/act"  # while this file exists, the run acts on its verdicts
@@ -63,9 +64,8 @@ class Diagnosis(BaseModel):
 
     def save(self, run: Path) -> None:
         """Replace the run's file atomically. Raises OSError."""
-        temporary = run / f"{FILE}.new"
-        temporary.write_text(self.model_dump_json())
-        temporary.replace(run / FILE)
+        with replacing(run / FILE) as new:
+            new.write_text(self.model_dump_json())
 
 
 def stored_diagnosis(run: Path) -> Diagnosis | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from workflow import plugins
 from workflow.errors import CheckpointError, UntrustedCode
 from workflow.state.checkpoint import list_checkpoints
+from workflow.utils.files import replacing
 
 log = logging.getLogger(__name__)
 
@@ -43,18 +44,17 @@ class RunWeights:
             return self._export()
 
     def _export(self) -> bool:
-        new = self.file.with_stem("new")
         try:
             from learners.surrogate import contents, serialise
 
             _, arrays, about = contents(self._run)
-            new.write_bytes(serialise(arrays, about))
+            with replacing(self.file) as new:
+                new.write_bytes(serialise(arrays, about))
         except UntrustedCode:
             raise
         except (CheckpointError, OSError) as e:
             log.warning("Cannot load the newest weights: %s", e)
             return False
-        new.replace(self.file)
         self.step = about["step"]
         for use in re.findall(r'"use": "(.*?)"', json.dumps(about, ensure_ascii=False)):
             home = getattr(plugins.load(use, "infer"), "__module__", None)

@@ -24,6 +24,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from workflow.errors import ConfigError
+from workflow.utils.files import replacing
 
 log = logging.getLogger(__name__)
 
@@ -140,11 +141,10 @@ def _for_training(module: Any) -> Any:
 
 
 def _write(file: Path, content: bytes, where: str) -> None:
-    torn = file.with_suffix(f".{os.getpid()}")
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        torn.write_bytes(content)
-        torn.replace(file)
+        with replacing(file) as new:
+            new.write_bytes(content)
     except OSError as e:
         raise ConfigError(
             f"{where}: cannot save the object in {file.parent}: {e}. Set XDG_DATA_HOME to another "

@@ -29,7 +29,7 @@ streams.open_reader("sst", sys.argv[1], name="late", apart=True)
 def seats(path):
     """How many notes there are of readers at the door, and of those inside."""
     notes = []
-    for file in (path.parent / f"{path.name}.readers").glob("*[0-9]"):  # not the temporary ones
+    for file in (path.parent / f"{path.name}.readers").glob("[!.]*"):  # not the temporary ones
         with suppress(FileNotFoundError):  # its reader has just left
             notes.append(file.read_text())
     return [sum(f'"{seat}"' in note for note in notes) for seat in ("coming", "inside")]

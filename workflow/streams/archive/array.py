@@ -32,6 +32,7 @@ from zarr.storage import MemoryStore
 
 from workflow.errors import DataError
 from workflow.types import Array
+from workflow.utils.files import replacing
 
 KINDS = "iufc"  # numeric only; other dtypes, especially objects, are never written or read
 ABSENT = 2**64 - 1  # index entry of a missing chunk
@@ -176,9 +177,8 @@ class GrowingArray:
     def settle(self) -> None:
         """Update the shape in zarr.json. Billow's reader uses the log instead."""
         if not self._settled:
-            new = self._folder / "zarr.json.new"
-            new.write_text(json.dumps(self._about))
-            new.replace(self._folder / "zarr.json")
+            with replacing(self._folder / "zarr.json") as new:
+                new.write_text(json.dumps(self._about))
             self._settled = True
 
 

@@ -38,7 +38,6 @@ from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
 FOLDER = ".readers"  # suffix of the stream name
-NEW = ".new"  # suffix of a status file that is being written
 POLL_S = 0.02  # the first pause of a writer that waits for a reader
 ADMIT_S = 0.2  # interval between empty steps that admit readers
 MAX_CONTACT_BYTES = 2**16
@@ -227,11 +226,10 @@ class ReaderStatusFile:
     def write(self, phase: ReaderPhase) -> None:
         ports = self._connections() if phase is ReaderPhase.INSIDE else []
         facts = {"seat": phase.value, "pid": self.pid, "born": self.born, "ports": ports}
-        new = self.file.with_name(self.file.name + NEW)
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
-            new.write_text(json.dumps({**facts, "host": machine_id()}))
-            new.replace(self.file)
+            with replacing(self.file) as new:
+                new.write_text(json.dumps({**facts, "host": machine_id()}))
         except OSError:
             return  # unwritable folder: behave like another program's reader
 
@@ -323,7 +321,7 @@ class ReaderRegistry:
 
 def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
     for file in folder.iterdir():
-        if file.name.endswith(NEW):
+        if file.name.startswith("."):  # it is being written
             continue
         try:
             facts = json.loads(file.read_text())
@@ -356,7 +354,7 @@ class ProcessWatch:
     def __init__(self, pid: int, born: str) -> None:
         self._pid, self._born = pid, born
         self._stat: int | None = None  # an open descriptor is immune to PID reuse
-        with contextlib.suppress(OSError):  # Linux only; it may be gone
+        with contextlib.suppress(OSError):  # it may be gone
             self._stat = os.open(stat_path(pid), os.O_RDONLY)
             weakref.finalize(self, os.close, self._stat)
 
