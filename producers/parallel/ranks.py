@@ -46,7 +46,7 @@ PARENT_CHECK_S = 0.2
 CUT_OFF_STATUS = 4  # exit code of a rank that has lost its neighbour on another host
 PEER_LOST_STATUS = 3  # exit code of a rank that stopped because its neighbour did
 REASON_S = 1.0  # how long to look for the rank that ended first
-_NO_RESERVE = 0x4000 if os.uname().sysname == "Linux" else 0  # MAP_NORESERVE: commit when touched
+_NO_RESERVE = 0x4000  # MAP_NORESERVE: commit when touched
 
 
 class CutOff(NodeLost):

@@ -28,7 +28,8 @@ from producers.settings import SimulationSettings
 from workflow import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
 from workflow.utils import tcp
-from workflow.utils.files import STDERR, make_log_private
+from workflow.utils.files import make_log_private
+from workflow.utils.processes import STDERR
 from workflow.utils.tcp import Connection, Idle, MessageKind
 from workflow.utils.warning_spool import UNLISTED
 

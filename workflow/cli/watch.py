@@ -124,7 +124,8 @@ def start_page(folder: Path, options: argparse.Namespace) -> None:
 
 
 def _print_address(text: str) -> None:
-    from workflow.utils.files import STDOUT, make_log_private
+    from workflow.utils.files import make_log_private
+    from workflow.utils.processes import STDOUT
 
     make_log_private(STDOUT)
     print(f"page: {text}", flush=True)

@@ -1,4 +1,4 @@
-"""Units as text. Pint interprets those that files give, and UDUNITS where it is installed."""
+"""Units as text. Pint interprets those that files give."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def unit_text(dimension: tuple[float, ...]) -> str:
 @lru_cache(maxsize=1024)
 def same_unit(first: str, second: str) -> bool:
     """Return whether two texts are spellings of one unit, such as "m/s" and "m s-1"."""
-    if first == second or _same_for_udunits(first, second):
+    if first == second:
         return True
     if is_gamma_beta(first) and is_gamma_beta(second):
         return True
@@ -49,16 +49,6 @@ def same_unit(first: str, second: str) -> bool:
     if one is None or other is None:
         return first.casefold() == second.casefold()
     return bool(one.units == other.units) and math.isclose(one.magnitude, other.magnitude)
-
-
-def _same_for_udunits(first: str, second: str) -> bool:
-    try:
-        import cf_units
-
-        one, other = cf_units.Unit(first), cf_units.Unit(second)
-    except (ImportError, ValueError):
-        return False
-    return bool(one.is_udunits() and one == other)
 
 
 def seconds_in(unit: str) -> float | None:

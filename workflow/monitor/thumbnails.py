@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import base64
-import struct
-import zlib
+import io
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+from PIL import Image
 
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.monitor.run_stats import sanitise
@@ -113,18 +113,11 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
     if picture.get("gaps") is True:
         levels = np.where(np.isnan(levels), BLANK, levels.clip(max=BLANK - 1))
         palette[:, BLANK] = BLANK_COLOUR
-    grey = levels.astype(np.uint8)[::-1]
-    rows = np.pad(grey, ((0, 0), (1, 0)))  # each row starts with PNG filter type 0
-    parts = {
-        b"IHDR": struct.pack(">IIBBBBB", grey.shape[1], grey.shape[0], 8, 3, 0, 0, 0),
-        b"PLTE": palette.T.astype(np.uint8).tobytes(),
-        b"IDAT": zlib.compress(rows.tobytes()),
-        b"IEND": b"",
-    }
-    return b"\x89PNG\r\n\x1a\n" + b"".join(
-        struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
-        for kind, data in parts.items()
-    )
+    image = Image.fromarray(levels.astype(np.uint8)[::-1])
+    image.putpalette(palette.T.astype(np.uint8).tobytes())
+    png = io.BytesIO()
+    image.save(png, "PNG")
+    return png.getvalue()
 
 
 def axis_width(low: Array, high: Array) -> Array:

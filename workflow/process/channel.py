@@ -1,4 +1,4 @@
-"""Pass objects with large arrays between processes through shared memory (Linux only).
+"""Pass objects with large arrays between processes through shared memory.
 
 `SharedMemoryBuffer` copies an object once into anonymous memory, which is freed with its last user.
 `SharedMemoryChannel` exchanges buffers in both directions and maps each only once. Received arrays

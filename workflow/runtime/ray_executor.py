@@ -14,7 +14,6 @@ import re
 import shutil
 import signal
 import socket
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -158,7 +157,7 @@ class _Actor:
         activity.publish()
         offer_stacks()
         ids = [str(one) for one in ray.get_gpu_ids()] if ray.is_initialized() else []
-        if ids and sys.platform == "linux":
+        if ids:
             # Ray sets the variable of only one make, which it may have mistaken.
             os.environ |= gpu_variables.only(ids) | {gpu_variables.RESERVED: ",".join(ids)}
         self._gpus = ",".join(ids)

@@ -32,7 +32,7 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.suggestion.inventory import Inventory, take_inventory
 from workflow.suggestion.layouts.text import flow
 from workflow.types import Array, Member, StreamState
-from workflow.utils.files import STDERR, STDOUT
+from workflow.utils.processes import STDERR, STDOUT
 
 FUNCTION = re.compile(r"[\w./-]+:[\w.]+")
 # Arguments that belong to the method or to the output, and not to the physics.

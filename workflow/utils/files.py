@@ -17,7 +17,6 @@ from safetensors.numpy import save_file
 from workflow.errors import ConfigError
 
 GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
-STDOUT, STDERR = 1, 2
 
 
 def check_new_path(path: Path, option: str = "--out") -> Path:

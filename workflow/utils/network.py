@@ -58,7 +58,10 @@ def node_address(*, peer: str, interface: str | None = None) -> str:
 
 
 def established_ports() -> set[tuple[int, int]] | None:
-    """Return the (local, remote) ports of this host's TCP connections, or None if unknown."""
+    """Return the (local, remote) ports of this host's TCP connections, or None if unknown.
+
+    A writer asks this in every iteration, and psutil would scan all open files of the host.
+    """
     try:
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     except OSError:

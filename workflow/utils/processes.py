@@ -24,8 +24,8 @@ def _interpreter() -> str:
     return sys.executable if is_python or not installed.exists() else str(installed)
 
 
+STDOUT, STDERR = 1, 2
 PYTHON = (_interpreter(), "-P")  # -P keeps the working directory off sys.path
-STDERR = 2
 EXITING = 0x4  # flag of a process that is about to end (PF_EXITING)
 LETTERS: dict[str, str] = {
     psutil.STATUS_RUNNING: "R",
@@ -104,15 +104,12 @@ def process_identity() -> dict[str, Any]:
 
 
 def machine_id() -> str:
-    """Return the host name and, where available, the PID namespace."""
-    try:
-        return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return socket.gethostname()
+    """Return the host name and the PID namespace."""
+    return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
 
 
 def stat_path(pid: int) -> Path:
-    """Return the path of a process's stat file on Linux."""
+    """Return the path of a process's stat file."""
     return Path(f"/proc/{pid}/stat")
 
 
@@ -181,5 +178,5 @@ def is_suspended(pid: int) -> bool:
 
 def run_in_background() -> None:
     """Keep this thread from preempting others when it wakes. Its share of the CPU is unchanged."""
-    with suppress(AttributeError, OSError):  # only Linux has this policy
+    with suppress(OSError):  # a sandbox may forbid it
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -1,4 +1,4 @@
-"""A model on another device, with Fortran's strides, and on Arm, which lacks two wheels."""
+"""A model on another device, with Fortran's strides, and on Arm, which lacks ADIOS2's wheel."""
 
 import subprocess
 import sys
@@ -10,7 +10,6 @@ from torch import nn
 
 import billow
 from tests.integration.pytorch import kit
-from workflow.contract import units
 
 
 class Flat(nn.Linear):
@@ -56,10 +55,3 @@ def test_the_first_use_of_a_missing_adios2_says_how_to_get_it():
     code += "billow.Writer('u.bp5').write(0, {'u': [1.0, 2.0]})"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stderr
     assert "ConfigError: Streams and BP files need ADIOS2" in said.splitlines()[-1]
-
-
-def test_usual_spellings_of_units_need_no_udunits(monkeypatch):
-    monkeypatch.setitem(sys.modules, "cf_units", None)
-    same = units.same_unit.__wrapped__
-    assert all(map(same, ["Meters", "Pascal", "degC/s"], ["m", "Pa", "K/s"]))
-    assert not any(map(same, ["degC", "kilometers"], ["K", "m"]))

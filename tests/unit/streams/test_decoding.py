@@ -164,6 +164,8 @@ def test_spellings_of_a_unit_are_equal_and_other_units_are_not():
         ["/s", "s-1", "Hz"],
         ["degC/s", "K/s"],
         ["cm/s"],
+        ["m", "Meters"],
+        ["kilometers", "km"],
         ["hPa", "mbar", "100 Pa", "mb", "millibars"],
         ["Pa", "Pascal", "N m-2", "m^-1 kg s^-2"],
         ["1", "kg kg-1"],

@@ -12,14 +12,14 @@ import weakref
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from workflow.errors import StreamError
 from workflow.streams.adios.identity import id_in_contact
 from workflow.streams.sst.contact import contact_name, contact_problem, writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.streams.sst.routes import PORT
 from workflow.utils.locks import exclusive
-
-LISTENING = "0A"  # a socket state in /proc/net/tcp
 
 
 def claim_stream(path: Path) -> None:
@@ -101,9 +101,9 @@ def _listening_port(contact: Path) -> int | None:
     """Return a contact file's port if it is open, without connecting and disturbing the writer."""
     try:
         text = contact.read_text()
-        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+        sockets = psutil.net_connections("tcp4")
     except (OSError, UnicodeError):
         return None
     port = None if contact_problem(text) else id_in_contact(text, PORT)
-    ports = {int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == LISTENING}
+    ports = {one.laddr[1] for one in sockets if one.laddr and one.status == psutil.CONN_LISTEN}
     return port if port in ports else None

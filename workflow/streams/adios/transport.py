@@ -14,8 +14,8 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 from workflow.utils.memory_files import create_memory_file
+from workflow.utils.processes import STDERR
 
-STDERR = 2
 MISSING = re.compile(rb"The writer is using the (\S+) DataPlane")
 
 

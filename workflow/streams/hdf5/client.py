@@ -25,7 +25,7 @@ COPY_BELOW_BYTES = 2**26  # a caller may keep the frames of thousands of small i
 
 
 class FileService(Service):
-    """The `OpenFile` in the helper process. HDF5 is read with h5py if that is installed."""
+    """The `OpenFile` in the helper process. h5py reads HDF5, and openPMD-api the rest."""
 
     def __init__(self) -> None:
         self._file: OpenFile | None = None
@@ -33,7 +33,7 @@ class FileService(Service):
     def open(self, path: Path, unclosed: bool, random_access: bool) -> None:
         with suppress(Exception):  # a damaged file must not cost the next one
             self.close()
-        if path.is_dir() or path.suffix == ".json" or find_spec("h5py") is None:
+        if path.is_dir() or path.suffix == ".json":
             from workflow.streams.hdf5.openpmd_api_file import OpenPmdApiFile
 
             self._file = OpenPmdApiFile(path, unclosed=unclosed, random_access=random_access)
@@ -77,13 +77,13 @@ class FileClient:
     All methods raise DataError if the library fails, crashes or hangs.
 
     Raises:
-        ConfigError: openPMD-api is not installed.
+        ConfigError: The extra `hdf5` is not installed.
     """
 
     def __init__(self) -> None:
-        if find_spec("openpmd_api") is None:
+        if not (find_spec("h5py") and find_spec("openpmd_api")):
             raise ConfigError(
-                "HDF5, JSON and blosc-compressed BP files require the package openpmd-api. Run: "
+                "HDF5, JSON and blosc-compressed BP files require h5py and openpmd-api. Run: "
                 f"{install_command('hdf5')}"
             )
         self._helper: HelperProcess[FileService] | None = None

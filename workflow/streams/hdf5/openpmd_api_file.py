@@ -1,4 +1,4 @@
-"""Read JSON, BP and HDF5 files with openPMD-api. Only a helper process may import this."""
+"""Read JSON and BP files with openPMD-api. Only a helper process may import this."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from workflow.streams.files.bp import remove_profile
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
+from workflow.utils.processes import STDERR
 
 SCALAR = io.Mesh_Record_Component.SCALAR
 SKIP_REPORT = re.compile(r"(?im)^.*skip.*(?:\n(?:Read Error|Object type|Error type|Further).*)*")
@@ -47,12 +48,12 @@ class OpenPmdApiFile:
     def _collecting_warnings(self) -> Iterator[None]:
         """Capture standard error, the only place where openPMD-api says what it leaves out."""
         with tempfile.TemporaryFile() as file:
-            original = os.dup(2)
-            os.dup2(file.fileno(), 2)
+            original = os.dup(STDERR)
+            os.dup2(file.fileno(), STDERR)
             try:
                 yield
             finally:
-                os.dup2(original, 2)
+                os.dup2(original, STDERR)
                 os.close(original)
             file.seek(0)
             text = file.read().decode(errors="replace")

@@ -221,7 +221,7 @@ class ReaderStatusFile:
         pid = os.getpid()
         whose = f"{name}.{machine_id()}.{pid}"
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
-        return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=start_time(pid))
+        return cls(file=Path(stream + FOLDER) / safe.lstrip("."), pid=pid, born=start_time(pid))
 
     def write(self, phase: ReaderPhase) -> None:
         ports = self._connections() if phase is ReaderPhase.INSIDE else []
