@@ -6,15 +6,16 @@ that it calls changes.
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import hashlib
 import os
 import re
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+
+from filelock import FileLock, Timeout
 
 COMPILED = re.compile(
     rb"^(from|import) (numba|llvmlite|producers\.solver\.unrolled|.* import cached_kernel)",
@@ -58,19 +59,19 @@ def compile_once(parts: Sequence[Callable[[], None]]) -> None:
     Each process first takes the parts that no other is compiling. It then waits for the rest, and
     finds their kernels in the cache.
     """
-    taken_by_others = [part for part in parts if not _call_locked(part, fcntl.LOCK_NB)]
+    taken_by_others = [part for part in parts if not _call_locked(part, wait=False)]
     for part in taken_by_others:
-        _call_locked(part, 0)
+        _call_locked(part, wait=True)
 
 
-def _call_locked(part: Callable[[], None], flags: int) -> bool:
+def _call_locked(part: Callable[[], None], *, wait: bool) -> bool:
+    file = own_folder() / f"{part.__name__}.lock"
     with ExitStack() as stack:
-        with suppress(OSError):  # without a cache or locks, each process compiles for itself
-            own_folder().mkdir(parents=True, exist_ok=True)
-            lock = stack.enter_context((own_folder() / f"{part.__name__}.lock").open("a"))
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | flags)
-            except BlockingIOError:
-                return False
+        try:
+            stack.enter_context(FileLock(file, blocking=wait, fallback_to_soft=False))
+        except Timeout:
+            return False
+        except OSError:
+            pass  # without a cache or locks, each process compiles for itself
         part()
     return True

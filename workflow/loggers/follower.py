@@ -7,7 +7,6 @@ one with the summary and the journal's final size.
 from __future__ import annotations
 
 import faulthandler
-import fcntl
 import json
 import os
 import sys
@@ -17,6 +16,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+from filelock import FileLock
 
 from workflow.loggers.delivery import Delivery
 from workflow.loggers.metrics import StepMetrics
@@ -171,9 +172,9 @@ if __name__ == "__main__":
     journal, file = (Path(word).absolute() for word in sys.argv[1:])
     given = json.loads(_next_line())
     send_warnings(f"logger {given['logger']['use']}", journal.parents[1])
-    with file.with_suffix(".lock").open("w") as lock:
-        with suppress(OSError):  # some file systems have no locks
-            fcntl.flock(lock, fcntl.LOCK_EX)  # the logger of an earlier start may still be sending
-        follower = Follower(journal, file, given["logger"], given["config"])
-        threading.Thread(target=_await_end, args=(follower,), daemon=True).start()
-        follower.run()
+    lock = FileLock(file.with_suffix(".lock"), fallback_to_soft=False)
+    with suppress(OSError):  # some file systems have no locks
+        lock.acquire()  # the logger of an earlier start may still be sending
+    follower = Follower(journal, file, given["logger"], given["config"])
+    threading.Thread(target=_await_end, args=(follower,), daemon=True).start()
+    follower.run()

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from filelock import SoftFileLease
+
 from workflow.loggers.metrics import flatten, summary_metrics
 from workflow.loggers.tracker import Tracker, safe_name
-from workflow.utils.locks import exclusive
 
 RUN_TAG = "billow.run_id"
 BATCH = 1000  # the most metrics in a request
@@ -64,10 +65,7 @@ class MLflow(Tracker):
         if store is None:
             yield self._mlflow.MlflowClient(uri)
             return
-        store.parent.mkdir(parents=True, exist_ok=True)
-        lock = store.with_name(f".{store.name}.lock")
-        mode = "r" if lock.exists() and not os.access(lock, os.W_OK) else "a"  # another user's
-        with lock.open(mode) as file, exclusive(file.fileno(), lock.with_suffix(".held")):
+        with SoftFileLease(store.with_name(f".{store.name}.held")):  # creates the folder
             if uri.startswith("sqlite") and _is_empty(store):
                 self._create_database(store)
             yield self._mlflow.MlflowClient(uri)

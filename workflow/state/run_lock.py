@@ -7,7 +7,6 @@ waits to see that the lease is not renewed, and a driver whose lease was taken o
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
@@ -15,9 +14,11 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from filelock import FileLock, Timeout
 
 from workflow.errors import ConfigError
 from workflow.utils.processes import is_alive, machine_id, process_identity
@@ -41,11 +42,11 @@ def run_lock(folder: Path, *, keep_lease: bool = False) -> Iterator[bool]:
     """
     try:
         (folder / LOCK).parent.mkdir(parents=True, exist_ok=True)
-        file = (folder / LOCK).open("a")
+        (folder / LOCK).open("a").close()
     except OSError as e:
         raise ConfigError(f"Cannot write to the run folder {folder}: {e}.") from e
-    with file:
-        locked = _lock(file.fileno(), folder)
+    with ExitStack() as stack:
+        locked = _lock(stack, folder)
         previous = _read_lease(folder)
         if previous and _is_held(folder, previous):
             raise _in_use(folder)
@@ -58,32 +59,26 @@ def run_lock(folder: Path, *, keep_lease: bool = False) -> Iterator[bool]:
             if lease.taken_over():
                 raise _in_use(folder)
         lease.thread.start()
-        try:
-            yield bool(previous)
-        finally:
-            lease.release()
-            if locked:
-                fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may share the descriptor
+        stack.callback(lease.release)
+        yield bool(previous)
 
 
-def _lock(descriptor: int, folder: Path) -> bool:
-    """Take the lock; return False if the file system has none."""
-    until = time.monotonic() + RELEASE_S
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        except BlockingIOError:
-            if time.monotonic() > until:
-                raise _in_use(folder) from None
-            time.sleep(0.05)
-        except OSError as e:
-            log.warning(
-                "%s: the file system refuses flock (%s). Only a lease file keeps a second run out.",
-                folder,
-                e.strerror,
-            )
-            return False
+def _lock(stack: ExitStack, folder: Path) -> bool:
+    """Hold the lock until the stack closes; return False if the file system has none."""
+    try:
+        stack.enter_context(
+            FileLock(folder / LOCK, RELEASE_S, thread_local=False, fallback_to_soft=False)
+        )
+    except Timeout:
+        raise _in_use(folder) from None
+    except OSError as e:
+        log.warning(
+            "%s: the file system refuses flock (%s). Only a lease file keeps a second run out.",
+            folder,
+            e.strerror,
+        )
+        return False
+    return True
 
 
 def _read_lease(folder: Path) -> dict[str, Any]:

@@ -121,12 +121,12 @@ assert not {{"torch", "ray"}} & set(sys.modules)
     assert state is (StreamState.PRODUCER_LOST if fails else StreamState.ENDED)
 
 
-@pytest.mark.parametrize("locks", [True, False])
-def test_a_second_writer_of_a_file_is_refused_and_changes_nothing(tmp_path, monkeypatch, locks):
+@pytest.mark.parametrize("code", [0, errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def test_a_second_writer_of_a_file_is_refused_and_changes_nothing(tmp_path, monkeypatch, code):
     def unsupported(*_):
-        raise OSError(errno.ENOSYS, "no locks on this file system")
+        raise OSError(code, "no locks on this file system")
 
-    if not locks:
+    if code:
         monkeypatch.setattr(fcntl, "flock", unsupported)
     path = tmp_path / "a.bp5"
     for value in (1.0, 2.0):  # a closed file is replaced

@@ -4,7 +4,6 @@ import errno
 import fcntl
 import json
 import shutil
-import threading
 
 import pytest
 
@@ -14,7 +13,6 @@ from workflow.errors import ConfigError
 from workflow.state import run_lock as locks
 from workflow.state.journal import HEARTBEAT, Journal, run_file
 from workflow.state.liveness import read_summary
-from workflow.utils.locks import exclusive
 
 
 @pytest.fixture
@@ -73,19 +71,3 @@ def test_a_live_driver_elsewhere_is_seen_whichever_nodes_a_lock_reaches(
         pass
     with locks.run_lock(tmp_path) as driver_dead:
         assert not driver_dead
-
-
-def test_a_critical_section_is_exclusive_without_flock(tmp_path, monkeypatch):
-    monkeypatch.setattr(fcntl, "flock", refuse)
-    entered = threading.Event()
-
-    def enter():
-        with exclusive(0, tmp_path / "lock"):
-            entered.set()
-
-    other = threading.Thread(target=enter)
-    with exclusive(0, tmp_path / "lock"):
-        other.start()
-        assert not entered.wait(0.1)
-    other.join()
-    assert entered.is_set()

@@ -20,10 +20,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from filelock import SoftFileLease
+
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
 from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
-from workflow.utils.locks import exclusive
 from workflow.utils.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ def claim(stream: str, number: int) -> bool:
     try:
         with (
             Path(stream + NUMBERS).open("a+") as file,
-            exclusive(file.fileno(), Path(f"{stream}{NUMBERS}.lock")),
+            SoftFileLease(f"{stream}{NUMBERS}.lock"),
         ):
             file.seek(0)
             others = [facts for line in file if (facts := json.loads(line)) != mine]
