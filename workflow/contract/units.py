@@ -24,6 +24,8 @@ SPELLINGS = {  # of the CF conventions, and what Pint calls them
     r"(?<=[A-Za-z])(?<!\d[eE])(?<!\d\.[eE])(-?\d)": r"^\1",
     r"\.(?=[A-Za-z])(?![eE]-?\d)": " ",
 }
+SYNONYMS = {"deg_F": "degF", "degree_F": "degF", "ppmv": "ppm", "ppb": "1e-9", "ppbv": "1e-9"}
+NAME = re.compile(r"[A-Za-z_]{3,}")
 POWER = re.compile(r"\s*(\^|\*\*)\s*\(?[-+]?\d+\)?|⁻?[⁰¹²³⁴-⁹]+")
 POWER_OF_TEN = re.compile(r"(?<![\w.^*])10\s*([-+]\s*\d+)")
 SUM = re.compile(r"(?<![\s^*(])(?<!\d[eE])(?<!\d\.[eE])\s*[-+]")  # which Pint would evaluate
@@ -45,10 +47,20 @@ def same_unit(first: str, second: str) -> bool:
         return True
     if is_gamma_beta(first) and is_gamma_beta(second):
         return True
-    one, other = _in_base_units(first), _in_base_units(second)
+    one, other = _in_base_units(_pint_names(first)), _in_base_units(_pint_names(second))
     if one is None or other is None:
         return first.casefold() == second.casefold()
     return bool(one.units == other.units) and math.isclose(one.magnitude, other.magnitude)
+
+
+def _pint_names(text: str) -> str:
+    """Write names such as "Joules" and "ppmv" as Pint needs them. Symbols keep their case."""
+
+    def renamed(found: re.Match[str]) -> str:
+        name = SYNONYMS.get(found[0], found[0])
+        return name if _registry().parse_unit_name(name) else name.lower()
+
+    return NAME.sub(renamed, text) if len(text) <= MAX_LENGTH else text
 
 
 def seconds_in(unit: str) -> float | None:
