@@ -114,21 +114,14 @@ class ActorFactory:
         for name, wanted in source.joined_streams.items():
             endpoint, make_reader = secondary_reader(source, name)
             node = f"partner-{name}"
-            order = self._plan.reordered.get(name, ())
-            arguments = {
-                "name": node,
-                "make_reader": make_reader,
-                "chain": self._plan.chain,
-                "window": wanted.window,
-                "any_order": bool(order),
-            }
+            arguments = {"name": node, "make_reader": make_reader, "chain": self._plan.chain}
             start = partial(self._executor.start, node, "partner", SecondaryStreamActor, arguments)
             found.append(
                 SecondaryStream(
                     name=name,
                     endpoint=endpoint,
                     window=wanted.window,
-                    places={number: place for place, number in enumerate(order)},
+                    reordered=self._plan.reordered.get(name, ()),
                     start=start,
                     idle_timeout_s=source.stream.idle_timeout_s,
                     open_timeout_s=max(source.stream.open_timeout_s, source.idle_s or 0.0),

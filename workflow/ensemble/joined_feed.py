@@ -16,7 +16,7 @@ from workflow.errors import BillowError, NodeLost
 from workflow.streams import open_reader
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
-from workflow.streams.join import Join, JoinInput
+from workflow.streams.join import Join, PolledInput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import SECONDARY, decode_secondary, encode_secondary
@@ -83,7 +83,7 @@ def finished_feed(files: Sequence[Path], *, name: str, layout: SourceLayout | No
     return JoinedFeed(open_main, secondaries, lambda join: join.list_outputs(files, layout, False))
 
 
-class _Stream(JoinInput[Output]):
+class _Stream(PolledInput[Output]):
     """A feed, which may have yet to appear."""
 
     def __init__(self, open_feed: Callable[[], Feed | None], window: int, live: bool) -> None:
@@ -161,7 +161,7 @@ class JoinedFeed:
 
     def state(self) -> StreamState:
         unfinished = (one for one in self._others if one.live and one.feed and not one.is_over)
-        is_quiet = all(one.is_silent(self._main, LAST_OUTPUT_S) for one in unfinished)
+        is_quiet = all(one.is_silent(self._main.read_at, LAST_OUTPUT_S) for one in unfinished)
         return self._main.state() if self._join.is_over() and is_quiet else StreamState.RUNNING
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 A simulation writes to its streams in turn, and may wait for the reader of each. So all are read
 ahead, and one that has filled its window moves on once the other has been silent for a while.
+Runs, ensembles and the offline commands all decide by `Join`, and differ only in how they read.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from workflow import streams
 from workflow.streams.layouts.spec import SourceLayout
@@ -23,47 +24,68 @@ from workflow.types import StreamState
 T = TypeVar("T")
 
 
-class JoinInput(ABC, Generic[T]):
+class Waiting(NamedTuple, Generic[T]):
+    """An output that has yet to be joined."""
+
+    number: int
+    output: T
+    arrived_at: float
+
+
+class JoinInput(Generic[T]):
     """One stream, which may be `window` outputs ahead. Only a `live` one makes its writer wait."""
 
     def __init__(self, *, window: int, live: bool) -> None:
         self.window = window
         self.live = live
-        self.outputs: deque[tuple[int, T]] = deque()  # that have yet to be joined
+        self.outputs: deque[Waiting[T]] = deque()
         self.unread: set[int] | None = None  # if these are known, they may come in any order
         self.read_at = time.monotonic()  # when the newest arrived, or the stream ended
         self.empty_at = 0.0  # up to which no further one has arrived
         self.is_over = False
 
+    def read(self, writer_at: float = -1) -> None:
+        """Ask for the next output, which may be added now or later; see `note_writer_at`."""
+
+    def add(self, number: int, output: T) -> None:
+        self.read_at = time.monotonic()
+        if self.unread is None or number in self.unread:
+            self.outputs.append(Waiting(number, output, self.read_at))
+            (self.unread or set()).discard(number)
+
+    def end(self) -> None:
+        self.is_over = True
+        self.read_at = time.monotonic()
+
+    def take(self, number: int) -> T | None:
+        for place, waiting in enumerate(self.outputs):
+            if waiting.number == number:
+                del self.outputs[place]
+                return waiting.output
+        return None
+
+    def is_silent(self, since: float, seconds: float) -> bool:
+        """Return whether it has had nothing for so long after a time and after its last output."""
+        return self.empty_at > max(self.read_at, since) + seconds
+
+
+class PolledInput(JoinInput[T], ABC):
+    """A stream that is read in the calling process."""
+
     @abstractmethod
     def poll(self, writer_at: float) -> tuple[int, T] | None:
-        """Return the next iteration and its output, or update `empty_at`; see `note_writer_at`."""
+        """Return the next iteration and its output, or update `empty_at`."""
 
     @abstractmethod
     def state(self) -> StreamState: ...
 
     def read(self, writer_at: float = -1) -> None:
-        now = time.monotonic()
         if self.is_over:
             return
-        output = self.poll(writer_at)
-        self.is_over = output is None and self.state() in OVER
-        if output or self.is_over:
-            self.read_at = now
-        if output and (self.unread is None or output[0] in self.unread):
-            self.outputs.append(output)
-            (self.unread or set()).discard(output[0])
-
-    def take(self, number: int) -> T | None:
-        for place, (own, output) in enumerate(self.outputs):
-            if own == number:
-                del self.outputs[place]
-                return output
-        return None
-
-    def is_silent(self, other: JoinInput[T], seconds: float) -> bool:
-        """Return whether it has had nothing for so long after the last news of both streams."""
-        return self.empty_at > max(self.read_at, other.read_at) + seconds
+        if found := self.poll(writer_at):
+            self.add(*found)
+        elif self.state() in OVER:
+            self.end()
 
 
 @dataclass(frozen=True)
@@ -91,33 +113,52 @@ class Join(Generic[T]):
         is_decided = [*map(self._advance, self.others)]
         if not (self.main.outputs and all(is_decided)):
             return None
-        number, output = self.main.outputs.popleft()
+        number, output, _ = self.main.outputs.popleft()
         return output, [other.take(number) for other in self.others]
 
     def _advance(self, other: JoinInput[T]) -> bool:
         """Read towards the main stream's oldest output. Return whether its match is decided."""
         main = self.main
-        numbers = [number for number, _ in main.outputs] or [-1]
+        numbers = [waiting.number for waiting in main.outputs] or [-1]
         if other.unread is not None:
             if numbers[0] in other.unread:
                 other.read()
             return other.is_over or numbers[0] not in other.unread
-        is_full = len(other.outputs) > other.window
-        if not is_full:
+        _discard_passed(other, numbers)
+        if self._make_room(other, numbers):
             other.read(math.inf if main.is_over else numbers[-1])
+            _discard_passed(other, numbers)
         if not main.outputs:
-            is_unwanted = main.is_over or (is_full and main.is_silent(other, self.grace_s))
-            if other.outputs and other.live and is_unwanted:
-                other.outputs.popleft()  # or the simulation would wait for its reader
-            return False
-        if other.outputs and other.outputs[0][0] < numbers[0]:
-            other.outputs.popleft()
             return False
         if other.outputs or other.is_over:
             return True
         if main.is_over:
-            return other.is_silent(main, self.last_s)
-        return len(main.outputs) > main.window and other.is_silent(main, self.grace_s)
+            return other.is_silent(main.read_at, self.last_s)
+        if len(main.outputs) <= main.window:
+            return False
+        successor = main.outputs[min(1, main.window)]  # the match was written before this one
+        return other.is_silent(successor.arrived_at, self.grace_s)
+
+    def _make_room(self, other: JoinInput[T], numbers: list[int]) -> bool:
+        """Return whether a stream may be read, after discarding what would block its writer."""
+        if not other.live:
+            return len(other.outputs) <= other.window
+        ahead = [waiting.number for waiting in other.outputs if waiting.number not in numbers]
+        is_full = len(ahead) > other.window
+        is_blocking = is_full and self.main.is_silent(other.read_at, self.grace_s)
+        if ahead and (is_blocking or self.is_over()):
+            other.take(ahead[0])
+            return True
+        return not is_full
 
     def is_over(self) -> bool:
         return self.main.is_over and not self.main.outputs
+
+
+def _discard_passed(other: JoinInput[T], numbers: list[int]) -> None:
+    """Discard the outputs that precede those of the main stream with these numbers."""
+    while other.outputs:
+        oldest = other.outputs[0].number
+        if oldest >= numbers[0] or oldest in numbers:
+            return
+        other.outputs.popleft()

@@ -61,11 +61,11 @@ def open_file(name, contact):
 def in_a_run(paths, chain, tiles, is_buffered=False):
     reader = open_file("main", Contact(path=paths[0]))
     main = tiled(reader.poll(), tiles)
-    actor = SecondaryStreamActor(name="actor", make_reader=open_file, chain=chain, window=2)
+    actor = SecondaryStreamActor(name="actor", make_reader=open_file, chain=chain)
     actor.open("other", Contact(path=paths[1]))
-    actor.poll(False)
+    actor.poll([])
     if is_buffered:
-        actor.poll(True)
+        actor.poll([0])
     _, *packs = actor.read_boxes(0, MainOutput(main.boxes, main.offers()), [*zip(main.boxes)])
     actor.close()
     reader.close()

@@ -46,10 +46,10 @@ class Breaks:
 
 def test_boxes_of_an_iteration_that_broke_while_it_was_copied_are_dropped_with_the_reason():
     chain = [LogSpectrum(frequencies=4)]
-    node = SecondaryStreamActor(name="p", make_reader=lambda *_: Breaks(), chain=chain, window=2)
+    node = SecondaryStreamActor(name="p", make_reader=lambda *_: Breaks(), chain=chain)
     node.open("radiation", Contact(path="memory"))
-    assert node.poll(False).iteration.number == 30
-    node.poll(True)  # the main stream has not reached it, so it is buffered
+    assert node.poll([]).iteration.number == 30
+    node.poll([30])  # the main stream has not reached it, so it is buffered
     _, frames = node.read_boxes(30, MainOutput(BOXES, ("e/momentum",)), [BOXES])
     assert [type(frame) for frame in frames] == [Dropped, Dropped]
     assert all("producer died" in frame.reason for frame in frames)

@@ -1,15 +1,14 @@
 """The actor that reads a secondary stream, such as a simulation's radiation output.
 
-It supplies the transform actors with the records of their boxes. An iteration that the main stream
-has not reached is held open, or buffered if holding it would block the simulation.
+It supplies the transform actors with the records of their boxes. The driver decides which outputs
+it keeps until then; see `stream_join`.
 """
 
 from __future__ import annotations
 
 import logging
-import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from workflow.errors import DataError, StreamError
@@ -34,37 +33,24 @@ class SecondaryStreamActor:
         name: Name of the actor.
         make_reader: Opens the stream in the actor's process.
         chain: The transforms, which determine the records and boxes to read.
-        window: Largest number of buffered iterations.
-        any_order: Keep each buffered iteration until it is read, however many there are.
     """
 
-    def __init__(
-        self,
-        *,
-        name: str,
-        make_reader: MakeReader,
-        chain: Sequence[Transform],
-        window: int,
-        any_order: bool = False,
-    ) -> None:
+    def __init__(self, *, name: str, make_reader: MakeReader, chain: Sequence[Transform]) -> None:
         self._cursor = StreamCursor(name, make_reader, None, chain)
         self._chain = tuple(chain)
-        self._window = sys.maxsize if any_order else window
-        self._any_order = any_order
         self._warnings = StreamWarnings(name)
-        # In order of arrival: a copy, or the reason why copying failed.
-        self._buffered: dict[int, SecondaryOutput | str] = {}
+        self._buffered: dict[int, SecondaryOutput | str] = {}  # a copy, or why copying failed
 
     def open(self, stream: str, contact: Contact) -> Admission:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._buffered.clear()
         return self._cursor.open(stream, contact)
 
-    def poll(self, keep: bool, main_at: float = -1) -> PollResult | None:
+    def poll(self, keep: Collection[int], main_at: float = -1) -> PollResult | None:
         """Release the held iteration, and poll for the next one.
 
         Args:
-            keep: Whether to buffer the held iteration.
+            keep: The held or buffered iterations that may still be read.
             main_at: The newest iteration of the main stream; inf after its end.
         """
         reader = self._cursor.reader
@@ -72,17 +58,16 @@ class SecondaryStreamActor:
             reader.note_writer_at(main_at)
         held = self._cursor.arrival
         if held is not None:
-            if keep:
+            if held.iteration in keep:
                 self._buffered[held.iteration] = self._copy_held()
             self._release()
-            for number in list(self._buffered)[: -self._window]:
-                del self._buffered[number]
+        self._buffered = {n: output for n, output in self._buffered.items() if n in keep}
         return self._cursor.poll()
 
     def read_boxes(
         self, iteration: int, main: MainOutput, assigned: Sequence[Sequence[Box]]
     ) -> tuple[Any, ...]:
-        """Read the records that the main stream lacks, and discard earlier buffered iterations.
+        """Read the records that the main stream lacks, and release the iteration.
 
         Args:
             iteration: Number of a held or buffered iteration.
@@ -101,9 +86,7 @@ class SecondaryStreamActor:
             self._release()
             result.read_bytes = transferred_bytes(found)
         else:
-            found = self._read(self._buffered[iteration], iteration, main, wanted)
-        later = following(list(self._buffered), iteration, any_order=self._any_order)
-        self._buffered = {number: self._buffered[number] for number in later}
+            found = self._read(self._buffered.pop(iteration), iteration, main, wanted)
         frames = {frame.key.box: frame for frame in found}
         packs = [[frames[box.index] for box in own if box.index in frames] for own in assigned]
         result.read_s = time.monotonic() - began
@@ -143,12 +126,3 @@ class SecondaryStreamActor:
         log.warning("%s: iteration %d: %s", stream, iteration, why)
         keys = (Key(stream, iteration, box.index) for box in boxes)
         return [Dropped(key=key, by=f"stream {stream}", reason=why) for key in keys]
-
-
-def following(buffered: list[int], iteration: int, *, any_order: bool = False) -> list[int]:
-    """Return the buffered iterations that can be needed after one: usually the later arrivals."""
-    if any_order:
-        return [number for number in buffered if number != iteration]
-    if iteration not in buffered:
-        return []  # it is held open
-    return buffered[buffered.index(iteration) + 1 :]

@@ -30,7 +30,7 @@ from workflow.ingest.secondary_records import SecondaryOutput
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, Transform
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
-from workflow.streams.join import Join, JoinInput
+from workflow.streams.join import Join, PolledInput
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.openpmd.iteration import MainOutput
@@ -281,7 +281,7 @@ def _open_reader(
     )
 
 
-class _Series(JoinInput[Any]):
+class _Series(PolledInput[Any]):
     """An open series, whose outputs are `Iteration`s."""
 
     def __init__(

@@ -404,7 +404,7 @@ class IngestCoordinator:
                 if any(lease.hosts != eligible for lease in leases):
                     continue  # their readers may have divided it differently
                 self.in_flight.assign(info, eligible)
-                self.stream_join.drop_unmatched()  # before their boxes are read
+                self.stream_join.add(info.number)  # may drop it before its boxes are read
                 self._producer_absent = False
             self._read(reader, info, repeated=repeated)
 

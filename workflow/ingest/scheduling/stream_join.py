@@ -1,20 +1,11 @@
-"""Join secondary streams with the main stream by iteration number.
+"""Drive the readers of secondary streams, whose outputs `workflow.streams.join` pairs.
 
     main stream   assign ─▶ copy and release ──────▶ transform ─▶ samples
     radiation     poll ─▶ read the assigned boxes ───┘
 
 A simulation opens its streams one after another, waiting for a reader each time, and writes each
 iteration to them in turn. Opening blocks all threads, so every secondary stream has its own reader
-process. No live stream is blocked for the sake of another:
-
-- Assigned boxes of the main stream are copied at once and wait for the secondary streams. Their
-  iteration is dropped if a secondary stream has passed it. The oldest is also dropped if more than
-  `window` are waiting and a poll made after the next one arrived found nothing new.
-- A secondary iteration that the main stream has not reached is held open, and buffered once the
-  main stream has nothing new. Up to `window` iterations are buffered.
-
-Unread files block no simulation, so a stream of files waits for the other one instead. Finished
-files may differ in their order. What comes early is then buffered until the main stream reaches it.
+process. Assigned boxes of the main stream are copied at once and wait for the secondary streams.
 """
 
 from __future__ import annotations
@@ -24,7 +15,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -37,7 +28,6 @@ from workflow.errors import (
     StaleContact,
     StreamBroken,
 )
-from workflow.ingest.actors.secondary_actor import following
 from workflow.ingest.messages import Admission, IterationInfo, PollResult, ReadResult
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.iteration import InFlightIteration, SecondaryFrames
@@ -55,6 +45,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.state.file_times import SECOND_NS, written_by_s
 from workflow.state.ledger import ByteCounts
 from workflow.streams.files.queue import SCAN_S, last_written_ns
+from workflow.streams.join import Join, JoinInput
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
@@ -65,6 +56,15 @@ log = logging.getLogger(__name__)
 WARN_UNMATCHED = 20  # warn after this many iterations without a single match
 SHORT_POLL_S = 0.02  # how long to poll one stream while another is waiting
 FILE_DELAY_S = 3 * SCAN_S  # until a reader has noticed a new file
+
+
+class SecondaryInput(JoinInput[int]):
+    """The numbers of the outputs that a secondary stream's reader holds or has buffered."""
+
+    asked_at: float | None = None  # the `writer_at` of a pending request for the next one
+
+    def read(self, writer_at: float = -1) -> None:
+        self.asked_at = writer_at
 
 
 @dataclass(eq=False, kw_only=True)
@@ -78,44 +78,47 @@ class SecondaryStream:
     idle_timeout_s: float = 0.0  # how long it is awaited after the end of a live main stream
     open_timeout_s: float = 0.0  # how long a main stream of files waits for it to appear
     lost_timeout_s: float = 0.0  # and for its next iteration
-    places: Mapping[int, int] = field(default_factory=dict)  # of `SourceSchema.reordered`, if any
-    place: int = -1  # the last of those that its reader has reached
-    given_up: deque[int] = field(default_factory=lambda: deque(maxlen=1000))  # taken to be absent
+    reordered: Sequence[int] = ()  # see `SourceSchema.reordered`
     node: ActorHandle | None = None
     call: ActorFuture | None = None  # the pending call
-    opened: bool = False
-    open_failure: str = ""  # why it could not be opened
-    retry_at: float = 0.0  # time of the next connection attempt
     stale: Contact | None = None  # see `StaleContact`
-    newest: int = -1  # number of the last iteration that it reported
-    highest: int = -1  # of the iteration numbers that it reported
-    held: bool = False  # its actor holds iteration `newest` open
-    buffered: list[int] = field(default_factory=list)  # iterations that its actor has copied
-    empty_poll_at: float = 0.0  # time of the last poll that found nothing
-    awaited_since: float = 0.0  # its last progress, or the end of a live main stream
-    stalled: bool = False  # idle for longer than source.stream.idle_timeout_s
-    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
-    warned: bool = False  # that the main stream continues without it
-    unreadable: int = 0  # consecutive unreadable steps
     disconnected: bool = False  # at the end of the run
     iterations: int = 0  # in the whole run
     matched: int = 0  # iterations joined with the main stream
-    matched_now: int = 0  # the same in this restart generation
     lacking: int = 0  # iterations of the main stream that it does not have
 
-    def has(self, number: int) -> bool:
-        """Return whether the actor can supply the records of an iteration."""
-        return (self.held and self.newest == number) or number in self.buffered
+    def __post_init__(self) -> None:
+        live = self.endpoint.live
+        self.input = SecondaryInput(window=self.window if live else 0, live=live)
+        self.reset()
 
-    def absent(self) -> bool:
-        """Return whether the stream is unopened, and may remain so."""
-        return not self.opened and (self.endpoint.live or bool(self.open_failure))
+    def reset(self) -> None:
+        """Reset the state for a new stream."""
+        self.open_failure = ""  # why it could not be opened
+        self.retry_at = 0.0  # time of the next connection attempt
+        self.empty_poll_at = 0.0  # time of the last poll that found nothing
+        self.newest = -1  # number of the last iteration that it reported
+        self.highest = -1  # of the iteration numbers that it reported
+        self.given_up: deque[int] = deque(maxlen=1000)  # iterations taken to be absent
+        self.state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
+        self.unreadable = 0  # consecutive unreadable steps
+        self.matched_now = 0  # in this restart generation
+        self.input.is_over = False
+        self.reset_reader()
+
+    def reset_reader(self) -> None:
+        """Forget what its reader had."""
+        self.opened = False
+        self.paired: deque[InFlightIteration] = deque()  # whose boxes it has yet to read
+        self.input.outputs.clear()
+        self.input.unread = set(self.reordered) or None
+        self.input.read_at = time.monotonic()
 
     def quiet_s(self) -> float:
         """Return for how long it has been awaited in vain."""
         connecting = self.endpoint.live and not self.opened
         checked_at = time.monotonic() if connecting else self.empty_poll_at
-        return checked_at - self.awaited_since
+        return checked_at - self.input.read_at
 
     def describe(self) -> str:
         """Say how far it has come, and what may hold it up."""
@@ -136,22 +139,6 @@ class SecondaryStream:
         return (
             f"{subject} has no complete output: {path}: {self.open_failure or 'it is unfinished'}"
         )
-
-    def reset(self) -> None:
-        """Reset the state for a new stream."""
-        self.opened = False
-        self.open_failure = ""
-        self.retry_at = 0.0
-        self.newest = -1
-        self.highest = -1
-        self.held = False
-        self.buffered.clear()
-        self.given_up.clear()
-        self.stalled = False
-        self.state = None
-        self.warned = False
-        self.unreadable = 0
-        self.matched_now = 0
 
 
 Handler = Callable[[SecondaryStream, ActorFuture, Any], None]  # receives the call's first result
@@ -187,8 +174,10 @@ class StreamJoin:
         self.streams = tuple(streams)
         self._timeout_s = timeout_s
         self._open_deadline_s = open_deadline_s
-        self._main_is_live = main_is_live
-        self._main_is_over = False
+        window = max((stream.window for stream in streams), default=0)
+        self._main = JoinInput[int](window=window, live=main_is_live)
+        last_s = max((stream.idle_timeout_s for stream in streams), default=0.0)
+        self._join = Join(self._main, [stream.input for stream in streams], 0.0, last_s)
         self._warned: set[str] = set()
         self._age_checked: set[str] = set()  # names of streams
         self._main_opened_ns: float = 0  # when the writer of a live main stream opened it, if known
@@ -197,14 +186,14 @@ class StreamJoin:
 
     def begin(self) -> None:
         """Open or reopen all secondary streams for a new restart generation."""
-        self._main_is_over = False
+        self._main.is_over = False
+        self._main.outputs.clear()
         for stream in self.streams:
-            stream.awaited_since = time.monotonic()
+            stream.reset()
             if stream.node is None:
                 self._spawn(stream)
                 continue
             stream.endpoint.again()
-            stream.reset()
             if stream.call is None or stream.node.pid is None:  # idle, or being started
                 continue
             if self._dispatcher.silent_s(stream.call) > STUCK_S:
@@ -215,16 +204,14 @@ class StreamJoin:
 
     def may_poll(self, reader: ReaderState) -> bool:
         """Return whether a reader may advance: there is buffer space, or it has boxes ahead."""
-        within_windows = all(len(self._awaited(stream)) <= stream.window for stream in self.streams)
-        if within_windows and self._in_flight.has_room():
+        if len(self._main.outputs) <= self._main.window and self._in_flight.has_room():
             return True
         reader.empty = False  # iterations may arrive while it does not poll
         return self._in_flight.has_boxes_after(reader.name, reader.position)
 
     def poll_wait_s(self) -> float:
         """Return the seconds to poll the main stream; fewer if a secondary stream is waiting."""
-        live = [stream for stream in self.streams if stream.endpoint.live]
-        if any(stream.held or stream.buffered for stream in live):
+        if any(stream.input.live and stream.input.outputs for stream in self.streams):
             return SHORT_POLL_S
         return POLL_WAIT_S
 
@@ -239,81 +226,65 @@ class StreamJoin:
 
     # ------------------------------------------------------------ matching
 
-    def drop_unmatched(self) -> None:
-        """Drop the iterations that can no longer be matched."""
+    def add(self, number: int) -> None:
+        """Take an iteration of the main stream that has just been assigned."""
+        if self.streams:
+            self._main.add(number, number)
+            self._match()
+
+    def _match(self) -> None:
+        """Queue or drop each iteration that the join has decided."""
         for stream in self.streams:
-            awaited = self._awaited(stream)
-            while awaited:
-                why = self._unmatched_reason(stream, awaited)
-                if not why:
-                    break
-                if self._has_passed(stream, awaited[0]):
-                    stream.given_up.append(awaited[0].number)
-                self._in_flight.drop_unmatched(awaited.pop(0), f"'{stream.name}' {why}")
-                stream.lacking += 1
-                self._warn_unmatched(stream, why)
+            stream.input.asked_at = None
+            stream.input.empty_at = self._empty_at(stream)
+        while found := self._join.poll():
+            number, matches = found
+            iteration = self._in_flight.get(number)
+            if iteration is None or not iteration.waiting:
+                continue  # it has no boxes to read, or their readers died
+            if None in matches:
+                self._drop(iteration, self.streams[matches.index(None)])
+                continue
+            for stream in self.streams:
+                stream.paired.append(iteration)
 
-    def _awaited(self, stream: SecondaryStream) -> list[InFlightIteration]:
-        """Return the main stream's iterations that a secondary stream has not reached."""
-        return [
-            iteration for iteration in self._unsupplied(stream) if not stream.has(iteration.number)
-        ]
+    def _empty_at(self, stream: SecondaryStream) -> float:
+        """Return the time up to which a stream is taken to have no further output."""
+        timeout_s = stream.lost_timeout_s if stream.opened else stream.open_timeout_s
+        if not self._main.live and stream.quiet_s() <= timeout_s:
+            return 0.0  # unread files block no simulation, so they wait
+        if not stream.input.live:
+            return stream.empty_poll_at - FILE_DELAY_S
+        return stream.empty_poll_at if stream.opened else math.inf
 
-    def _unsupplied(self, stream: SecondaryStream) -> list[InFlightIteration]:
-        """Return the iterations whose boxes still need a secondary stream, oldest first."""
-        return [
-            iteration
-            for iteration in self._in_flight.pending()
-            if iteration.waiting and stream.name not in iteration.secondary
-        ]
+    def _drop(self, iteration: InFlightIteration, stream: SecondaryStream) -> None:
+        if stream.input.outputs or (stream.reordered and iteration.number not in stream.reordered):
+            why = "has no such iteration"
+            stream.given_up.append(iteration.number)
+        elif stream.state is not None:
+            why = "has ended" if stream.state is StreamState.ENDED else "was lost"
+        elif self._main.is_over:
+            why = "did not reach this iteration"
+        else:
+            why = f"lagged by more than its window of {self._main.window} iterations"
+        self._in_flight.drop_unmatched(iteration, f"'{stream.name}' {why}")
+        stream.lacking += 1
+        self._warn_unmatched(stream, why)
 
-    def _unmatched_reason(
-        self, stream: SecondaryStream, awaited: Sequence[InFlightIteration]
-    ) -> str:
-        """Return why the oldest awaited iteration cannot be matched, or "" if it still can."""
-        if self._has_passed(stream, awaited[0]):
-            return "has no such iteration"
-        if stream.state is StreamState.ENDED:
-            return "has ended"
-        if stream.state is not None:
-            return "was lost"
-        if not self._main_is_live:
-            timeout_s = stream.lost_timeout_s if stream.opened else stream.open_timeout_s
-            if stream.quiet_s() <= timeout_s:
-                return ""
-        unconnected = stream.endpoint.live and stream.absent()
-        if self._main_is_over:
-            overdue = unconnected or stream.quiet_s() > stream.idle_timeout_s
-            return "did not reach this iteration" if overdue else ""
-        if len(awaited) > stream.window:
-            delay_s = 0.0 if stream.endpoint.live else FILE_DELAY_S
-            polled_in_vain = stream.empty_poll_at > awaited[1].assigned_at + delay_s
-            if unconnected or polled_in_vain:
-                return f"lagged by more than its window of {stream.window} iterations"
-        return ""
-
-    def _has_passed(self, stream: SecondaryStream, iteration: InFlightIteration) -> bool:
-        """Compare by position if the main stream has the same iteration, or else by number."""
-        if stream.places:
-            return stream.places.get(iteration.number, -1) <= stream.place
-        position = self._in_flight.order.first.get(stream.newest)
-        if position is None:
-            return stream.newest > iteration.number
-        return position > iteration.position
+    def _is_awaited(self, stream: SecondaryStream) -> bool:
+        """Return whether the main stream has an iteration that a secondary one has not reached."""
+        return bool(self._main.outputs) and not stream.input.outputs
 
     def _warn_unmatched(self, stream: SecondaryStream, why: str) -> None:
         """Warn once if a secondary stream is missing, ends early or never matches."""
         if stream.state is None and stream.newest < 0:
             dropping = f"Dropping outputs of '{self._in_flight.stream}'"
             self._warn_once(f"{dropping}, because {stream.describe()}.", key=f"drop {stream.name}")
-        if not stream.warned and stream.state is not None:
-            stream.warned = True
-            log.warning(
-                "Secondary stream '%s' %s after iteration %d. Later outputs of '%s' are dropped.",
-                stream.name,
-                why,
-                stream.newest,
-                self._in_flight.stream,
+        if stream.state is not None:
+            self._warn_once(
+                f"Secondary stream '{stream.name}' {why} after iteration {stream.newest}. "
+                f"Later outputs of '{self._in_flight.stream}' are dropped.",
+                key=f"end {stream.name} {self._in_flight.stream}",
             )
         if stream.lacking == WARN_UNMATCHED and not stream.matched:
             log.warning(
@@ -341,7 +312,7 @@ class StreamJoin:
     def _is_older_than_main(self, stream: SecondaryStream) -> bool:
         """Return whether it is files that the writer of a live main stream has not touched."""
         endpoint = stream.endpoint
-        if endpoint.live or not (self._main_is_live and self._main_opened_ns):
+        if endpoint.live or not (self._main.live and self._main_opened_ns):
             return False
         written_ns = last_written_ns(Path(endpoint.path), endpoint.engine)
         return written_by_s(written_ns) < self._main_opened_ns / SECOND_NS
@@ -351,8 +322,8 @@ class StreamJoin:
 
         It has done so by its second output.
         """
-        is_first_output = len(self._unsupplied(stream)) < 2 and not stream.matched_now
-        return is_first_output and not self._main_is_over and self._is_older_than_main(stream)
+        is_first_output = len(self._main.outputs) < 2 and not stream.matched_now
+        return is_first_output and not self._main.is_over and self._is_older_than_main(stream)
 
     def _warn_if_old(self, stream: SecondaryStream) -> None:
         # The first common iteration may be written before the main stream is opened.
@@ -376,67 +347,34 @@ class StreamJoin:
             empty: Whether the main stream has no new iteration.
             over: Whether the main stream has ended or broken.
         """
-        if over and self._main_is_live and not self._main_is_over:
-            for stream in self.streams:  # their last output may follow that of the main stream
-                stream.awaited_since = time.monotonic()
-        self._main_is_over = over
-        self.drop_unmatched()
+        if over and not self._main.is_over:
+            self._main.end()
+        self._main.is_over = over
+        if empty:
+            self._main.empty_at = time.monotonic() - (0.0 if self._main.live else FILE_DELAY_S)
+        self._match()
         for stream in self.streams:
             if stream.call is None:
-                self._give_work(stream, main_is_empty=empty)
+                self._give_work(stream)
 
-    def _give_work(self, stream: SecondaryStream, *, main_is_empty: bool) -> None:
+    def _give_work(self, stream: SecondaryStream) -> None:
+        while stream.paired and not stream.paired[0].waiting:
+            stream.paired.popleft()
+        writer_at = stream.input.asked_at
+        is_finished = stream.state is not None or (self._main.is_over and not len(self._in_flight))
         if not stream.opened:
             self._open(stream)
-            return
-        for iteration in self._unsupplied(stream):
-            if stream.has(iteration.number):
-                self._read_boxes(stream, iteration)
-                return
-            if stream.places:
-                break  # the choice of validation outputs depends on the order of the matches
-        main_is_finished = self._main_is_over and not len(self._in_flight)
-        if stream.state is not None or main_is_finished:
-            return
-        awaited = self._awaited(stream)
-        keep = self._holds_future_iteration(stream)
-        if keep:
-            if not awaited and self._may_hold(stream, main_is_empty=main_is_empty):
-                return
-            stream.buffered.append(stream.newest)
-            if not stream.places:
-                del stream.buffered[: -stream.window]
-        stream.held = False
-        wait_s = SHORT_POLL_S if awaited else POLL_WAIT_S
-        main_at = math.inf if self._main_is_over else self._in_flight.newest
-        self._call(stream, self._on_polled, "poll", keep, main_at, wait_s=wait_s)
-
-    def _may_hold(self, stream: SecondaryStream, *, main_is_empty: bool) -> bool:
-        """Return whether an iteration that the main stream has not reached can stay open."""
-        if not stream.endpoint.live:
-            return True
-        if not main_is_empty:
-            return True  # the main stream may be about to reach it, which would save the copy
-        if self._main_is_live or len(stream.buffered) < stream.window:
-            return False
-        # Buffering it would evict an iteration whose main file may not have been noticed yet.
-        return time.monotonic() - stream.awaited_since < FILE_DELAY_S
-
-    def _holds_future_iteration(self, stream: SecondaryStream) -> bool:
-        """Return whether the main stream may still reach the iteration that is held open."""
-        if stream.held and stream.places:
-            pending = self._in_flight.get(stream.newest)
-            is_wanted = pending is not None or self._in_flight.is_new(stream.newest)
-            return is_wanted and stream.newest in stream.places
-        if not stream.held or self._main_is_over:
-            return False
-        later = stream.newest > self._in_flight.newest
-        unordered = stream.newest < stream.highest  # then numbers do not indicate positions
-        return (later or unordered) and self._in_flight.is_new(stream.newest)
+        elif stream.paired:
+            self._read_boxes(stream, stream.paired[0])
+        elif writer_at is not None and not is_finished:
+            keep = {waiting.number for waiting in stream.input.outputs}
+            writer_at = max(writer_at, self._in_flight.newest)
+            wait_s = SHORT_POLL_S if self._main.outputs else POLL_WAIT_S
+            self._call(stream, self._on_polled, "poll", keep, writer_at, wait_s=wait_s)
 
     def _open(self, stream: SecondaryStream) -> None:
         """Open a secondary stream once it is reachable."""
-        writer_is_gone = self._main_is_over and self._main_is_live
+        writer_is_gone = self._main.is_over and self._main.live
         if time.monotonic() < stream.retry_at or (writer_is_gone and stream.endpoint.live):
             return
         stream.retry_at = time.monotonic() + RETRY_S
@@ -508,7 +446,7 @@ class StreamJoin:
             self._call_open(stream, contact)
             return
         stream.opened = True
-        stream.awaited_since = time.monotonic()
+        stream.input.read_at = time.monotonic()
         stream.open_failure = ""
         self._journal_state(stream, StreamState.RUNNING)
 
@@ -524,9 +462,10 @@ class StreamJoin:
             self._advance(stream, polled.iteration)
         elif polled.state is not StreamState.RUNNING:
             stream.empty_poll_at = call.made_at
-            stream.stalled = polled.state is StreamState.STALLED
-            stream.state = None if stream.stalled else polled.state
-            if not stream.stalled or self._awaited(stream):  # or else the simulation is only slow
+            if polled.state is not StreamState.STALLED:
+                stream.state = polled.state
+                stream.input.end()
+            if stream.state or self._is_awaited(stream):  # or else the simulation is only slow
                 self._journal_state(stream, polled.state)
 
     def _advance(self, stream: SecondaryStream, info: IterationInfo) -> None:
@@ -539,11 +478,11 @@ class StreamJoin:
                 key=f"order {stream.name}",
             )
         stream.newest = info.number
-        stream.place = max(stream.place, stream.places.get(info.number, -1))
         stream.highest = max(stream.highest, info.number)
-        stream.held = True
-        stream.awaited_since = time.monotonic()
-        stream.stalled = False
+        stream.input.add(info.number, info.number)
+        is_waiting = any(waiting.number == info.number for waiting in self._main.outputs)
+        if not (is_waiting or self._in_flight.is_new(info.number)):
+            stream.input.take(info.number)  # the main stream has passed it
         stream.unreadable = 0
         stream.iterations += 1
         offered = ByteCounts(offered=info.size_bytes)
@@ -563,16 +502,12 @@ class StreamJoin:
         call: ActorFuture,
         result: ReadResult,
     ) -> None:
-        if stream.newest == iteration.number:
-            stream.held = False
-        stream.buffered = following(
-            stream.buffered, iteration.number, any_order=bool(stream.places)
-        )
+        stream.paired.popleft()
         read = ByteCounts(read=result.read_bytes)
         self._in_flight.outcomes.count_bytes(read, iteration.number, stream.name)
         self._in_flight.read_s += result.read_s
         if not iteration.waiting:
-            return  # another secondary stream lacks it, or its readers died
+            return  # one of its readers died
         stream.matched += 1
         stream.matched_now += 1
         self._warn_if_old(stream)
@@ -605,7 +540,7 @@ class StreamJoin:
     def watch(self) -> None:
         """Report streams that hold up files."""
         for stream in self.streams:
-            if not self._main_is_live and self._is_lagging(stream):
+            if not self._main.live and self._is_lagging(stream):
                 key = f"wait {stream.name} {stream.opened} {stream.newest < 0}"
                 self._warn_once(f"Waiting, because {stream.describe()}.", key=key)
 
@@ -613,17 +548,13 @@ class StreamJoin:
         """Replace a failed reader, and drop the iterations that depended on its buffer."""
         assert stream.node is not None
         self._dispatcher.forget(stream.call)
-        why = f"'{stream.name}': its reader died: {error}"
-        for iteration in self._in_flight.pending():
-            if stream.name not in iteration.secondary and stream.has(iteration.number):
+        for iteration in stream.paired:
+            if iteration.waiting:
+                why = f"'{stream.name}': its reader died: {error}"
                 self._in_flight.drop_unmatched(iteration, why)
         self._driver.lost(stream.node, error, counts=stream.opened)
-        stream.opened = False
-        stream.held = False
         stream.call = None
-        stream.awaited_since = time.monotonic()
-        stream.buffered.clear()
-        stream.place = -1
+        stream.reset_reader()
         self._spawn(stream)
 
     # ------------------------------------------------------------ reporting
@@ -643,7 +574,7 @@ class StreamJoin:
     def _final_state(self, stream: SecondaryStream) -> str | None:
         if stream.state is not None:
             return stream.state.value
-        if self._main_is_over and stream.opened and not stream.endpoint.live:
+        if self._main.is_over and stream.opened and not stream.endpoint.live:
             return StreamState.ENDED.value  # files are not followed beyond the main stream
         return None
 
@@ -680,10 +611,9 @@ class StreamJoin:
         return "; ".join(stream.describe() for stream in self.streams if self._is_lagging(stream))
 
     def _is_lagging(self, stream: SecondaryStream) -> bool:
-        awaited = self._awaited(stream)
-        if not awaited:
+        if not self._is_awaited(stream):
             return False
-        waited_s = min(stream.quiet_s(), time.monotonic() - awaited[0].assigned_at)
+        waited_s = min(stream.quiet_s(), time.monotonic() - self._main.outputs[0].arrived_at)
         return waited_s > stream.idle_timeout_s
 
     def lost(self) -> str:
