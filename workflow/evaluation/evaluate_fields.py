@@ -6,6 +6,7 @@ import itertools
 import json
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,31 @@ def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
     return supports(model, Predicts) and target in chains.output_shapes(chain)
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Data:
+    """The steps that a model is scored on."""
+
+    steps: Iterator[PlacedStep]
+    target: str
+    history: int  # frames of the input, or 0 if the target is not their successor
+    has_time_window: bool
+    contracts: list[Callable[[], DataContract]]  # of the model, and then of each series so far
+    is_test: bool  # other data than the run's validation samples
+    are_whole_outputs: bool = False  # in place of patches
+    restarts: Sequence[Any] = ()
+    apart: bool = False
+    interpolate: bool = False
+
+
+@dataclass
+class _Tally:
+    """What has been scored."""
+
+    counts: Counter[Hashable] = field(default_factory=Counter)  # of samples, by simulation
+    fingerprints: list[int] = field(default_factory=list)
+    cells: str = ""  # which cells count, and how
+
+
 def evaluate_fields(
     trained: TrainedRun,
     surrogate: Any,
@@ -73,77 +99,117 @@ def evaluate_fields(
     """Print, save and return the errors on `simulations` or, if None, on the validation samples."""
     from learners.evaluation.fields import FieldEvaluation, MeanLosses, SamplePredictor
 
-    config = trained.config
-    chain = trained.stages
-    target = ModelAttributes(surrogate.model).target
-    window = autoregressive_stage(chain)
-    history = window.history if window and target in window.makes() else 0
-    contract = trained.contract()
-    pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
-    windows = pipeline().windows
-    samples = _validation_samples(trained.validated) if simulations is None else []
-    are_patches = bool(samples) and RIM in samples[0].arrays
-    if are_patches and history:
-        samples = _whole_outputs(trained.validated)
-    augments = bool(config.replay.augment) and not are_patches
-    spacing = sample_spacing(chain, windows, contract, augments=augments)
-    maker = next(stage for stage in chain if target in stage.makes())
-    names = list(maker.records) if supports(maker, HasRecords) else []
-    contracts = [lambda: contract]  # of the model, and then of each series
-    steps: Iterable[PlacedStep]
-    if simulations is None:
-        steps = list(place_steps(samples, spacing))
-        restarts = further_starts(steps)
-    else:
-        restarts = []
-        steps = _steps_of(simulations, pipeline, contracts)
-    first = next(steps := iter(steps))
-    steps = itertools.chain(iter([first]), steps)
+    config, chain = trained.config, trained.stages
+    model = ModelAttributes(surrogate.model)
+    target = model.target
+    data = _select_data(trained, target, simulations)
+    contract = data.contracts[0]()
+    first = next(data.steps)
+    steps = itertools.chain(iter([first]), data.steps)
     by_loss = MeanLosses(surrogate, target)
-    has_no_vrmse = ModelAttributes(surrogate.model).predicts_logits or _is_one_cell(first, target)
+    has_no_vrmse = model.predicts_logits or _is_one_cell(first, target)
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
         return _evaluate_losses(by_loss, steps, folder, screen)
     predict = SamplePredictor(surrogate, target, config.seed)
-    nearest = None if windows and windows.history else _nearest(trained, surrogate, target)
-    if first.arrays[target].size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
+    nearest = None if data.has_time_window else _nearest(trained, surrogate, target)
+    size = first.arrays[target].size
+    if size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
         labels = [channel.label for channel in contract.channels([target])]
-        labels = labels if len(labels) == first.arrays[target].size else [target]
+        labels = labels if len(labels) == size else [target]
         return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
     periodic = traits_of(surrogate.network).periodic or False
     evaluation = FieldEvaluation(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
         target=target,
-        history=history,
+        history=data.history,
         nearest=nearest,
-        horizon=horizon or (FURTHEST if simulations is None else HORIZON),
+        horizon=horizon or (HORIZON if data.is_test else FURTHEST),
         steps=horizon,
-        restarts=restarts,
-        apart=simulations is None and spacing.apart,
-        model_inputs=ModelAttributes(surrogate.model).inputs or (),
+        restarts=data.restarts,
+        apart=data.apart,
+        model_inputs=model.inputs or (),
         on_progress=lambda line: screen.turn(lambda: line),
         baselines=config.validation.baselines,
-        interpolate=simulations is None and spacing.unforced,
+        interpolate=data.interpolate,
         periodic=None if POSITIONS in first.arrays else periodic,
-        extremes=by_channel(trained.extremes(), contract, target) if history else None,
+        extremes=by_channel(trained.extremes(), contract, target) if data.history else None,
     )
     has_members = first.sample.member is not None
     del first  # which may be large
-    counts = Counter[Hashable]()
-    fingerprints = []
+    tally = _add_steps(evaluation, steps, data, chain, screen)
+    repeated = trained.warn_of_overlap(tally.fingerprints, is_test=data.is_test)
+    with screen:
+        results = evaluation.results(_channel_names(data, chain))
+    results |= {"samples": tally.counts.total(), "simulations": len(tally.counts)}
+    results |= {"cells": tally.cells, "in_training_data": repeated}
+    _print_results(results, evaluation.text(results), data, config, screen, has_members=has_members)
+    folder.mkdir(parents=True)
+    evaluation.write(folder, results)
+    if plot:
+        evaluation.draw(folder, results)
+    screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
+    return dict(results)
+
+
+def _select_data(
+    trained: TrainedRun, target: str, simulations: Iterable[Simulation] | None
+) -> _Data:
+    config, chain = trained.config, trained.stages
+    window = autoregressive_stage(chain)
+    history = window.history if window and target in window.makes() else 0
+    contract = trained.contract()
+    contracts = [lambda: contract]
+    pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
+    windows = pipeline().windows
+    data = partial(
+        _Data,
+        target=target,
+        history=history,
+        has_time_window=bool(windows and windows.history),
+        contracts=contracts,
+    )
+    if simulations is not None:
+        return data(steps=_steps_of(simulations, pipeline, contracts), is_test=True)
+    samples = _validation_samples(trained.validated)
+    are_patches = RIM in samples[0].arrays
+    are_whole_outputs = are_patches and history > 0
+    if are_whole_outputs:
+        samples = _whole_outputs(trained.validated)
+    augments = bool(config.replay.augment) and not are_patches
+    spacing = sample_spacing(chain, windows, contract, augments=augments)
+    steps = list(place_steps(samples, spacing))
+    return data(
+        steps=iter(steps),
+        is_test=False,
+        are_whole_outputs=are_whole_outputs,
+        restarts=further_starts(steps),
+        apart=spacing.apart,
+        interpolate=spacing.unforced,
+    )
+
+
+def _add_steps(
+    evaluation: Any,
+    steps: Iterable[PlacedStep],
+    data: _Data,
+    chain: Sequence[Transform],
+    screen: Progress,
+) -> _Tally:
+    target, tally = data.target, _Tally()
     weights = CellWeights()
-    placed = simulations is not None or not may_augment(chain)
+    placed = data.is_test or not may_augment(chain)
     with screen:
         for step in steps:
-            if step.simulation not in counts:
-                weights = CellWeights.declared(contracts[-1](), chain, target, placed=placed)
+            if step.simulation not in tally.counts:
+                weights = CellWeights.declared(data.contracts[-1](), chain, target, placed=placed)
             arrays = fetched(without_context(step.arrays))
             arrays[target] = without_rim(arrays[target], step.arrays.get(RIM))
             cells = weights.of(step.sample.box, arrays, target)
             origin = Origin.of(step.sample)
             if not step.is_last:  # a sample has only the time of its last step
                 origin = origin._replace(time_s=np.nan)
-            if step.sample.member and len(contracts) > 2:  # each series counts from 0
+            if step.sample.member and len(data.contracts) > 2:  # each series counts from 0
                 origin = origin._replace(simulation=f"{origin.simulation} of {step.sample.stream}")
             evaluation.add(
                 arrays,
@@ -154,44 +220,52 @@ def evaluate_fields(
                 origin=origin,
                 whole_spread=step.sample.whole_spread,
             )
-            counts[step.simulation] += step.scored
-            fingerprints += [step.sample.fingerprint] * step.scored
-            screen.turn(lambda: f"{counts.total()} samples evaluated")
-    repeated = trained.warn_of_overlap(fingerprints, is_test=simulations is not None)
+            tally.counts[step.simulation] += step.scored
+            tally.fingerprints += [step.sample.fingerprint] * step.scored
+            screen.turn(lambda: f"{tally.counts.total()} samples evaluated")
     if cells.by_level and any(map(levels_differ, arrays[target])):
         warn_of_shared_scale(weights.levels)
+    how = [describe_patches(step.arrays, target), weights.describe(cells)]
+    tally.cells = ", ".join(filter(None, how))
+    return tally
+
+
+def _channel_names(data: _Data, chain: Sequence[Transform]) -> list[str]:
+    maker = next(stage for stage in chain if data.target in stage.makes())
+    names = list(maker.records) if supports(maker, HasRecords) else []
     if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
-        names = [channel.label for channel in contracts[-1]().channels(names)]
-    with screen:
-        results = evaluation.results(names)
-    results |= {"samples": counts.total(), "simulations": len(counts)}
-    how = ", ".join(filter(None, [describe_patches(step.arrays, target), weights.describe(cells)]))
-    results |= {"cells": how, "in_training_data": repeated}
-    screen.print(f"{counts.total()} samples, from {len(counts)} simulation(s)")
-    if are_patches and history:
+        return [channel.label for channel in data.contracts[-1]().channels(names)]
+    return names
+
+
+def _print_results(
+    results: dict[str, Any],
+    scores: str,
+    data: _Data,
+    config: Config,
+    screen: Progress,
+    *,
+    has_members: bool,
+) -> None:
+    screen.print(f"{results['samples']} samples, from {results['simulations']} simulation(s)")
+    if data.are_whole_outputs:
         screen.print("These are the held-out outputs of which the run has kept the whole grid.")
-    elif simulations is None:
+    elif not data.is_test:
         screen.print(f"These are the run's validation samples. {_limit(config)} limits them.")
-    if simulations is None and not (config.validation.data or has_members):
+    if not (data.is_test or config.validation.data or has_members):
         screen.print("They lie between training outputs, so the scores are optimistic; see --on.")
     if results["cells"]:
         screen.print(f"Scores are {results['cells']}.")
-    screen.print(evaluation.text(results))
-    if windows and windows.history and not history:
+    screen.print(scores)
+    if data.has_time_window and not data.history:
         screen.print(
             "No persistence or rollout: a stage after NextStep may have changed the target."
         )
-    elif history and not results["rollout"]:
+    elif data.history and not results["rollout"]:
         screen.print(
             "No rollout: no later sample is within reach, or the forcing until then is unknown. "
             "See --on, --rollout and NextStep's validation_unroll."
         )
-    folder.mkdir(parents=True)
-    evaluation.write(folder, results)
-    if plot:
-        evaluation.draw(folder, results)
-    screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
-    return dict(results)
 
 
 def _limit(config: Config) -> str:
