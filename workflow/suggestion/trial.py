@@ -46,8 +46,8 @@ def try_config(source: Inventory, text: str) -> list[str]:
         ConfigError: None does, although the source is finished or the values are at fault.
     """
     config = load_config(parse(text, "the generated config")[0])
-    notes = source.inferred.notes if source.inferred else []
-    lines = [f"Check: {note}" for note in notes if "steady" in note]
+    note = source.inferred.order_note if source.inferred else ""
+    lines = [f"Check: {note}"] if note else []
     for spec in config.transforms.chain:
         if spec["use"].endswith(":NextStep"):
             validation = config.validation

@@ -25,6 +25,7 @@ class Draft:
 
     Attributes:
         notes: Assumptions that the user should check.
+        order_note: The one of them on whether the outputs are a time series or steady designs.
         reasons: Why arrays were left out, where there is more to say than that they were.
         prescribed: For `transforms.graph:Graph`.
         targets: The records and parameters that are the results of steady designs.
@@ -35,11 +36,16 @@ class Draft:
     keys: dict[str, Any] = field(default_factory=dict)
     placeholder: str = "step"
     notes: list[str] = field(default_factory=list)
+    order_note: str = ""
     reasons: dict[str, str] = field(default_factory=dict)
     prescribed: dict[str, list[str]] = field(default_factory=dict)
     targets: list[str] = field(default_factory=list)
     cases: list[Path] = field(default_factory=list)
     tentative: set[str] = field(default_factory=set)
+
+    def note_order(self, note: str) -> None:
+        self.order_note = note
+        self.notes.append(note)
 
     def arrays(self) -> set[str]:
         """Return the names of the arrays that the `keys` refer to."""

@@ -42,11 +42,12 @@ class InferredLayout:
         time_resolution_s: The precision of the stored times, or 0.
         adaptive: The solver records the size of its steps, as those do that adapt it.
         prescribed: For `transforms.graph:Graph`.
-        targets, cases: See `Draft`.
+        order_note, targets, cases: See `Draft`.
     """
 
     layout: SourceLayout
     notes: list[str]
+    order_note: str
     left_out: dict[str, str]
     changes: Changes
     numbered: list[str] = field(default_factory=list)
@@ -99,7 +100,7 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     clock.replace_coarse_time(survey, draft)
     if survey.series and not (layout.time or layout.step or "files" in draft.keys):
         own = ",".join(max(layout.arrays(), key=lambda spec: len(spec.axes)).axes)
-        draft.notes.append(
+        draft.note_order(
             "the data has no time, so the files are read in the order of their names. If each is "
             f"a steady design of its own, use --axes trajectory,{own}"
         )
@@ -124,6 +125,7 @@ def _completed(path: Path, engine: str, draft: Draft, names: Collection[str]) ->
     return InferredLayout(
         layout=_validated(draft, path),
         notes=draft.notes,
+        order_note=draft.order_note,
         left_out=left_out,
         changes=changes,
         numbered=[name for name in names if NUMBER in name],

@@ -172,7 +172,7 @@ def _sample(path: Path, engine: str, draft: Draft, meaning: str | None) -> list[
     files = existing_files(path, engine)
     first = RemoteFile(files[0])
     if meaning != "time" and _is_steady_case(files[0]):
-        draft.notes.append("the solver is steady, so its times are iterations")
+        draft.note_order("the solver is steady, so its times are iterations")
         draft.cases = files if len(files) > 1 else []
     has_times = len(first.times) > 1 and not draft.cases
     start_alike = has_times and len(files) > 1 and RemoteFile(files[1]).times[0] == first.times[0]
@@ -209,7 +209,10 @@ def _sample(path: Path, engine: str, draft: Draft, meaning: str | None) -> list[
                 f"  If they are a time series in the order of their names, use: {init('time')}"
             )
         note = "the data has no time, so the files are read in the order of their names"
-        draft.notes.append(note if meaning else f"{note}. {designs}")
+        if meaning:
+            draft.notes.append(note)
+        else:
+            draft.note_order(f"{note}. {designs}")
     elif all(a < b for a, b in pairwise(times)):
         draft.keys["time"] = "time"
     else:
