@@ -17,7 +17,7 @@ from benchmarks.common.rows import row, show
 from workflow import plugins, streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.evaluation.evaluate import evaluate
-from workflow.suggestion.suggest_fields import NOISE, OPTIMIZER
+from workflow.suggestion.config_text import render_block
 
 CONFIG = EXAMPLES_FOLDER / "khi-fields.yaml"
 SEEDS, UNSEEN_SEEDS = range(1, 6), (1001, 1002, 1003)
@@ -37,8 +37,8 @@ def simulate(path: Path, seed: int) -> None:
 def with_settings_of_init() -> dict[str, Any]:
     """Return the config with the optimizer, schedule, average and noise that `init` writes."""
     config: dict[str, Any] = yaml.safe_load(CONFIG.read_text())
-    config["learners"] |= yaml.safe_load(OPTIMIZER.format(lr="auto"))
-    config["learners"]["model"] |= yaml.safe_load(NOISE)
+    config["learners"] |= yaml.safe_load(render_block("optimizer"))
+    config["learners"]["model"] |= yaml.safe_load(render_block("noise"))
     return config
 
 

@@ -95,12 +95,12 @@ def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int)
     import yaml
 
     import billow
-    from workflow.suggestion.suggest_fields import LOSS, NOISE, OPTIMIZER
+    from workflow.suggestion.config_text import render_block
 
     settings = job_config(seed, unroll, lr=0.0)
     learners = settings["learners"]
-    learners |= yaml.safe_load(OPTIMIZER.format(lr="auto"))
-    learners["model"] |= yaml.safe_load(LOSS.format() + NOISE)
+    learners |= yaml.safe_load(render_block("optimizer"))
+    learners["model"] |= yaml.safe_load(render_block("loss") + render_block("noise"))
     learners |= {"checkpoint_every": checkpoint_every, "keep_checkpoints": STEPS}
     billow.run(settings, f"limits.max_steps={steps}", out=out, inline=True)
 

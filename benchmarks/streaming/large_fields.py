@@ -31,8 +31,9 @@ from benchmarks.common.rows import row, show
 from workflow.driver.planning.recipe import UNROLL
 from workflow.state.journal import read_journal
 from workflow.streams.adios.engine import adios2
+from workflow.suggestion.config_text import ASSEMBLE, render_block
 from workflow.suggestion.reach import Travel
-from workflow.suggestion.suggest_fields import ASSEMBLE, storage_settings
+from workflow.suggestion.suggest_fields import storage_settings
 from workflow.utils.processes import python_environment
 
 HERE = "benchmarks.streaming.large_fields"
@@ -117,11 +118,11 @@ def config_of_init(planes: int = SMALL) -> dict[str, Any]:
     grid = (planes, *PLANE)
     window = {"use": "transforms.fields:NextStep", "records": ["u"], "unroll": UNROLL}
     patch = {"use": "transforms.fields:Patch", "size": Travel(grid).patch_size()}
-    storage = storage_settings(math.prod(grid), window, in_patches=True)["reservoir"]
+    storage = storage_settings(math.prod(grid), window, in_patches=True)
     training = {"batch_size": 2, "batches_per_sample": 0.16, "augment": [patch]}
     return config() | {
         "transforms": {"count": 1, "chain": [ASSEMBLE, window]},
-        "replay": training | yaml.safe_load(storage),
+        "replay": training | yaml.safe_load(render_block("storage", storage=storage)),
     }
 
 

@@ -18,7 +18,6 @@ import numpy as np
 from transforms.fields import Channels
 from workflow import plugins, streams
 from workflow.arrays.stored import channel_moments
-from workflow.errors import sanitise_text
 from workflow.ingest.local.offline import Selection
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.scoring.cell_weights import MEASURE, CellWeights
@@ -36,7 +35,6 @@ from workflow.scoring.domain import (
 from workflow.scoring.travel import cells_travelled, examined_part
 from workflow.suggestion.cell_sizes import DECLARED, Weighting, weightings
 from workflow.suggestion.inventory import Inventory, readable_iterations
-from workflow.suggestion.layouts.text import flow
 from workflow.suggestion.pairing import usual_interval
 from workflow.suggestion.reach import Travel
 from workflow.types import Array, Dropped, Frame, Sample
@@ -71,19 +69,9 @@ class DomainSettings:
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
         return network
 
-    def model_lines(self) -> str:
-        """Return the lines that follow the key `network`."""
-        lines = []
-        if any(self.repeated):
-            why = "cells at the end of each axis that are copies of its first ones"
-            lines.append(f"repeated: {[*self.repeated]}   # {why}")
-        if self.conserved:
-            lines.append(f"conserved: {[*self.conserved]}   # channels whose integral is kept")
-        if self.weighting.sizes:
-            sizes = flow([None if listed is None else [*listed] for listed in self.weighting.sizes])
-            lines += [f"# In that integral, {self.weighting.meaning}:", f"cell_sizes: {sizes}"]
-        lines += [f"# {' '.join(sanitise_text(line).split())}" for line in self.evidence]
-        return "".join(f"    {line}\n" for line in lines)
+    def cell_sizes(self) -> list[list[float] | None]:
+        """Return the sizes of the cells along each axis, or None where they are equal."""
+        return [None if listed is None else [*listed] for listed in self.weighting.sizes]
 
 
 class _Output(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -87,14 +87,6 @@ def _without_inferable(
         if has_enough and loses_one and (found.validation or not fixed.validation)
         else settings
     )
-
-
-def pairing_comments(settings: Mapping[str, Any]) -> str:
-    """Return lines of the chain that explain the `pairing_settings`."""
-    lines = [f"{key}: {why}" for key, why in EXPLAINED.items() if key in settings]
-    if 1 < settings.get("unroll", UNROLL) < UNROLL:
-        lines.append(f"This short sample has lowered unroll; use {UNROLL} for a longer one.")
-    return "".join(f"\n    # {line}" for line in lines)
 
 
 def validation_period(

@@ -8,7 +8,6 @@ MANY_RANKS = 64  # beyond which training has no use for most boxes of an output
 BOXES = 16  # that are then read
 PARTICLES_PER_READER = 2**23  # of an output, which a reader holds until it has subsampled them
 MAX_READERS = 8  # each of them gets the metadata of all ranks
-LIMIT = "\n  boxes_per_actor: {}       # per output; the boxes take turns, and `null` reads all"
 
 
 def choose_readers(ranks: int, particles: int) -> tuple[int, int]:

@@ -17,7 +17,7 @@ from workflow.errors import BillowError, ConfigError
 from workflow.ingest.local.detectors import Detectors, recorded_detectors
 from workflow.suggestion.array_ledger import Proposal, account, beside_particles, ledger_text
 from workflow.suggestion.inventory import Inventory
-from workflow.suggestion.readers import LIMIT, choose_readers
+from workflow.suggestion.readers import choose_readers
 
 EXAMPLE = "khi-3d"  # supplies the model and its training settings
 PER_RANK = "Amplitude_distributed"  # (ranks, directions, frequencies)
@@ -75,6 +75,7 @@ transforms:
 {learners}
 limits: {{steps_after_end: {steps}}}   # {example} takes {example_steps} for thousands of samples
 """
+LIMIT = "\n  boxes_per_actor: {}       # per output; the boxes take turns, and `null` reads all"
 ONE_DETECTOR = """\
 # `direction` is an index into the {directions} observation direction(s) of this output. Without
 # both +x and -x, only a numerical cutoff in the spectrum shows the direction of the flow.
