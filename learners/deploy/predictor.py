@@ -128,10 +128,11 @@ class Predictor:
 
     def verify(self, where: object) -> None:
         """Raise ChangedCode unless the model and its transforms are those of the training."""
-        if "onnx" not in self.about:  # a graph does not depend on the code
-            verify(self._surrogate.model, self._surrogate.network, self.about, where)
         self.chain()  # loads their files
-        verify_definitions(self.about, TRANSFORMS)
+        if "onnx" in self.about:  # a graph does not depend on the model's code
+            verify_definitions(self.about, TRANSFORMS)
+        else:
+            verify(self._surrogate.model, self._surrogate.network, self.about, where)
 
     def surrogate(self) -> surrogate.Surrogate:
         """Return the model; raise CheckpointError if its code is not trusted."""

@@ -96,9 +96,13 @@ def record(
     return {}
 
 
-def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: object) -> None:
-    """Raise ChangedCode if a loaded network is not that of a checkpoint's or export's metadata."""
-    if what := difference(model, network, facts):
+def verify(model: Any, network: nn.Module | None, facts: Mapping[str, Any], where: object) -> None:
+    """Raise ChangedCode unless a model and its transforms are those of a checkpoint or an export.
+
+    Without its `network`, the model is judged by its source code alone, as the transforms are.
+    """
+    what = None if network is None else difference(model, network, facts)
+    if what:
         changed = ", ".join(map(str, plugin_code.changed_files(facts)))
         cause = (
             f"{changed} has changed. {plugin_code.RESTORE}"
@@ -109,6 +113,7 @@ def verify(model: Any, network: nn.Module, facts: Mapping[str, Any], where: obje
         raise ChangedCode(f"{where}: the model {what}, so its results are wrong. {cause}")
     if what is None:
         plugin_code.verify_definitions(facts, plugin_code.MODEL)
+    plugin_code.verify_definitions(facts, plugin_code.TRANSFORMS)
 
 
 def difference(model: Any, network: nn.Module, facts: Mapping[str, Any]) -> str | None:
@@ -145,7 +150,7 @@ def verify_weights(
 ) -> None:
     """Build a model on the CPU and `verify` it. Whoever loads unsuitable weights reports them."""
     if SELF_CHECK not in facts:
-        plugin_code.verify_definitions(facts, plugin_code.MODEL)
+        verify(model, None, facts, where)
         return
     model = on_cpu(model)
     try:

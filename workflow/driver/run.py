@@ -40,7 +40,7 @@ from workflow.runtime.executor import (
 )
 from workflow.runtime.faults import FaultInjector
 from workflow.state.checkpoint import inference_weights
-from workflow.state.plugin_code import TRANSFORMS, changed_code, verify_definitions
+from workflow.state.plugin_code import changed_code
 from workflow.state.step_log import StepLog
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
@@ -264,7 +264,6 @@ class Run(BaseRun):
             allowed = self.config.learners.allow_changed_code
             with changed_code(allowed=allowed, option="learners.allow_changed_code=true"):
                 verify_weights(model, inference_weights(saved.state), saved.facts, saved.path)
-                verify_definitions(saved.facts, TRANSFORMS)
         elif self.plan.pretrained is not None:
             from learners.replica.pretrained import verify_pretrained
 

@@ -34,7 +34,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
     read_samples,
 )
-from workflow.state.plugin_code import TRANSFORMS, changed_code, verify_definitions
+from workflow.state.plugin_code import changed_code
 from workflow.state.source_facts import (
     layout_overrides,
     resume_arrays,
@@ -96,7 +96,6 @@ class TrainedRun:
         )
         with changed_code(allowed=allow_changed_code):
             verify(surrogate.model, surrogate.network, facts, self.checkpoint)
-            verify_definitions(facts, TRANSFORMS)
         return surrogate
 
     def contract(self) -> DataContract:
