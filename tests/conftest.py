@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+import benchmarks  # noqa: F401  # lets child processes import its plug-ins
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 from workflow.driver.planning import recipe
 

@@ -285,10 +285,7 @@ def _import(path: str, where: str) -> Any:
 def _check_hidden(module_name: str, where: str) -> None:
     """Raise ConfigError if one of Billow's packages hides a module in the current folder."""
     top = module_name.partition(".")[0]
-    if (
-        top not in (*SHIPPED, "billow", "benchmarks")
-        or Path.cwd() == Path(__file__).resolve().parents[1]
-    ):
+    if top not in (*SHIPPED, "billow") or Path.cwd() == Path(__file__).resolve().parents[1]:
         return
     for own in (Path.cwd() / f"{top}.py", Path.cwd() / top):
         if own.exists():

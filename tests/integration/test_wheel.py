@@ -21,7 +21,7 @@ from tests.support.command_line import started, wait_for_event
 pytestmark = pytest.mark.slow
 
 ROOT = Path(billow.__file__).parents[1]
-PACKAGES = ("billow", "workflow", "producers", "transforms", "learners", "benchmarks")
+PACKAGES = ("billow", "workflow", "producers", "transforms", "learners")
 PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 
 
@@ -39,7 +39,7 @@ def shortened(example):
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
     source = tmp_path_factory.mktemp("source")
-    for name in (*PACKAGES, "configs"):
+    for name in (*PACKAGES, "configs", "benchmarks"):
         shutil.copytree(ROOT / name, source / name, symlinks=True)
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
@@ -71,7 +71,7 @@ def test_the_wheel_has_every_file_of_the_packages_and_no_caches(wheel):
     }
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
-    assert {f"{package}/py.typed" for package in PACKAGES[:-1]} < expected
+    assert {f"{package}/py.typed" for package in PACKAGES} < expected
 
 
 def test_the_packages_have_no_link_which_a_zip_would_lose():
@@ -79,15 +79,27 @@ def test_the_packages_have_no_link_which_a_zip_would_lose():
     assert not [path for path in paths if path.is_symlink()]
 
 
-@pytest.mark.parametrize("module", ["speed", "triad", "training.step", "common"])
-def test_another_project_keeps_its_benchmarks(executable, tmp_path, module):
-    file = tmp_path / f"benchmarks/{module.replace('.', '/')}.py"
-    file.parent.mkdir(parents=True)
-    file.write_text("print('mine')")
-    if module == "speed":
-        (tmp_path / "workflow.py").write_text("print('imported')")
-    command = [executable.with_name("python"), "-m", f"benchmarks.{module}"]
-    assert subprocess.check_output(command, cwd=tmp_path, env=clean_environment()) == b"mine\n"
+def test_the_benchmarks_need_a_checkout(executable, tmp_path):
+    options = {"cwd": tmp_path, "env": clean_environment(), "capture_output": True, "text": True}
+    done = subprocess.run([executable, "bench", "pic"], **options)
+    assert done.returncode == 2
+    assert "Run them from a checkout" in done.stderr
+
+
+@pytest.mark.parametrize("files", [["task.py"], ["task.py", "__init__.py"]])
+def test_a_users_benchmarks_are_imported_and_their_code_is_recorded(executable, tmp_path, files):
+    (tmp_path / "benchmarks").mkdir()
+    for name in files:
+        (tmp_path / "benchmarks" / name).write_text("def transform(arrays): return arrays")
+    program = """
+from workflow import plugins
+from workflow.state.plugin_code import TRANSFORMS, describe_code
+plugins.load("benchmarks.task:transform", "chain")
+print(*describe_code({}, [{"use": "benchmarks.task:transform"}])[TRANSFORMS])
+"""
+    command = [executable.with_name("python"), "-c", program]
+    found = subprocess.check_output(command, cwd=tmp_path, env=clean_environment(), text=True)
+    assert found == "benchmarks.task:transform\n"
 
 
 def test_a_run_with_a_live_page_is_terminated_and_resumes_exactly(executable, tmp_path, chromium):

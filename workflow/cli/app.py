@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import importlib.util
+import importlib
 import inspect
 import json
 import logging
@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
+import workflow
 from workflow.cli.command_groups import COMMANDS, EXAMPLES, AddCommand, list_commands
 from workflow.cli.display.log_lines import configure_logging
 from workflow.cli.exit_codes import BAD_INPUT, DONE, FAILED, INTERRUPTED, UNREAD
@@ -20,6 +21,8 @@ from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.utils.garbage import collection_paused
 from workflow.utils.limits import raise_soft_limits, with_advice
 
+CHECKOUT = Path(workflow.__file__).resolve().parents[1]  # unless Billow is installed
+NO_BENCHMARKS = "The benchmarks are not installed with Billow. Run them from a checkout."
 RUNS_CODE = """
 
 This imports and runs the code that a run folder or checkpoint names.
@@ -152,7 +155,8 @@ def _add_bench(add: AddCommand) -> None:
         _bench,
         "example: billow bench pic",
     )
-    bench.add_argument("name", help=f"one of {', '.join(_benchmarks())}")
+    known = _benchmarks()
+    bench.add_argument("name", help=f"one of {', '.join(known)}" if known else NO_BENCHMARKS)
     bench.add_argument("--json", type=Path, help="also write the results to this file")
     bench.add_argument("--quick", action="store_true", help="short version, about a minute")
     bench.add_argument(
@@ -164,10 +168,10 @@ def _add_bench(add: AddCommand) -> None:
 
 
 def _benchmarks() -> dict[str, str]:
-    """Map the name of each installed benchmark that defines `run` to its module path."""
-    found = importlib.util.find_spec("benchmarks")
-    folders = (found and found.submodule_search_locations) or []
-    files = [file for folder in folders for file in Path(folder).glob("*/[a-z]*.py")]
+    """Map the name of each benchmark that defines `run` to its module path."""
+    if not (CHECKOUT / "pyproject.toml").is_file():
+        return {}
+    files = CHECKOUT.glob("benchmarks/*/[a-z]*.py")
     return {
         file.stem: f"benchmarks.{file.parent.name}.{file.stem}"
         for file in sorted(files, key=lambda file: file.stem)
@@ -179,8 +183,11 @@ def _bench(options: argparse.Namespace) -> int:
     from workflow.cli import doctor
 
     name, known = options.name.replace("-", "_"), _benchmarks()
+    if not known:
+        raise ConfigError(NO_BENCHMARKS)
     if name not in known:
         raise ConfigError(f"Unknown benchmark '{options.name}'. Choose from {', '.join(known)}.")
+    sys.path.insert(0, str(CHECKOUT))
     module = importlib.import_module(known[name])
     if options.json and not options.json.absolute().parent.is_dir():
         raise ConfigError(f"--json {options.json}: the parent folder does not exist.")
