@@ -9,6 +9,9 @@
     │   │   └── StaleContact        nothing listens at the address in a contact file
     │   └── StreamTimeout           the peer did not connect or respond in time
     ├── NodeLost                    an actor died or was killed
+    │   ├── Unresponsive            it was killed because it did not answer a call
+    │   ├── ConsequentLoss          it was ended because of a fault that is reported by itself
+    │   │   └── DeliberateLoss      or although it has not failed
     │   ├── DeviceFailed            its GPU raised an error, and the process cannot use it again
     │   ├── StartRefused            a learner cannot work where it was started, as on a bad GPU
     │   └── PayloadLost             an input of a call was lost with the machine that stored it
@@ -91,7 +94,15 @@ class NodeLost(BillowError):
     """An actor died or was killed."""
 
 
-class DeliberateLoss(NodeLost):
+class Unresponsive(NodeLost):
+    """An actor was killed because it did not answer a call in time."""
+
+
+class ConsequentLoss(NodeLost):
+    """Billow ends an actor because of a fault or a decision that is reported by itself."""
+
+
+class DeliberateLoss(ConsequentLoss):
     """Billow ends an actor that has not failed, so its replacement is not counted as a restart."""
 
 

@@ -6,7 +6,6 @@ same data as the live one. docs/development/formats.md lists its keys.
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 import zlib
@@ -18,7 +17,7 @@ import orjson
 
 from workflow.diagnosis.channel import INTERVAL_S, Channel
 from workflow.diagnosis.store import Snapshot
-from workflow.errors import MISPLACED, NOT_STARTED
+from workflow.state.events import LossCause
 from workflow.votes.ballots import BallotFault
 from workflow.votes.poll import PollStatus
 
@@ -33,13 +32,7 @@ EVENTS = (
     "vote/fault",
     "vote/excluded",
 )
-MOVED = "moved to another host"
-RENEWED = "all learners get new processes"
-# These begin the journal's reasons for a `DeliberateLoss`.
-DELIBERATE = (MOVED, MISPLACED, NOT_STARTED, RENEWED)
-TIMEOUT = re.compile(r"^unresponsive|^stalled for|killed after no response")
-# Replacements that are deliberate, or follow from a fault that is reported by itself
-CONSEQUENCE = re.compile(f"^({'|'.join(DELIBERATE)})|its weights|^it hung in|died while connecting")
+OBSERVED = {LossCause.DEATH: "died", LossCause.TIMEOUT: "timed_out"}
 WRONG = (BallotFault.OUTVOTED.value, BallotFault.WEIGHTS.value, BallotFault.DATA.value)
 PROBED, WATCHED = 2, 8  # hosts on either side, in name order, for probes and for TCP statistics
 KEEPALIVE_S = 5.0  # between two messages to an agent that is up to date
@@ -116,10 +109,8 @@ class Collector:
                 self.actors[name] = fields["host"], fields["pid"]
         elif what in ("leave", "lost"):
             self.actors.pop(name, None)
-            if TIMEOUT.search(why):
-                return [(name, "timed_out", why)]
-            if what == "lost" and not CONSEQUENCE.search(why):
-                return [(name, "died", why)]
+            if what == "lost" and fields["cause"] in OBSERVED:
+                return [(name, OBSERVED[fields["cause"]], why)]
         elif event == "vote/fault":
             if fields["standing"] == PollStatus.VERIFIED.value:  # or the majority could be wrong
                 why = f"its gradient was outvoted at step {fields['step']}"

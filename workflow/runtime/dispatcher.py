@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from workflow.errors import BillowError, DeliberateLoss, NodeLost
+from workflow.errors import BillowError, ConsequentLoss, DeliberateLoss, NodeLost, Unresponsive
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -20,6 +20,7 @@ from workflow.runtime.executor import (
     ProcessInfo,
     result_of,
 )
+from workflow.state.events import LossCause
 from workflow.state.journal import ACTORS, Journal
 from workflow.state.ledger import Ledger
 
@@ -127,7 +128,7 @@ class Dispatcher:
         if isinstance(self._executor, LogsStacks):
             self._executor.log_stacks(call.node)
         self._executor.kill(call.node)
-        return NodeLost(
+        return Unresponsive(
             f"{call.node.name}: killed after no response to '{call.method}' (unresponsive for "
             f"more than {limit_s:g} s)"
         )
@@ -296,9 +297,15 @@ class DriverContext:
         """Kill an actor, journal its loss and, unless its group decides that, count its restart."""
         self.executor.kill(node)
         facts["learner" if node.kind == "learner" else "node"] = node.name
-        self.journal.write(f"{ACTORS[node.kind]}/lost", why=str(why), **facts)
+        self.journal.write(f"{ACTORS[node.kind]}/lost", why=str(why), cause=_cause(why), **facts)
         if counts:
             self.restarts.note(node.name, why)
+
+
+def _cause(why: object) -> LossCause:
+    if isinstance(why, Unresponsive):
+        return LossCause.TIMEOUT
+    return LossCause.CONSEQUENCE if isinstance(why, ConsequentLoss) else LossCause.DEATH
 
 
 def on_actor_lost(lose: Fail) -> Fail:

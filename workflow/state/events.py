@@ -1,12 +1,23 @@
 """Every event of a run's journal. As a program, this module prints docs/development/events.md."""
 
 import sys
+from enum import StrEnum
 
 from workflow.state.journal import ACTORS
 
+
+class LossCause(StrEnum):
+    """Why an actor or the simulation is gone."""
+
+    DEATH = "death"
+    TIMEOUT = "timeout"
+    CONSEQUENCE = "consequence"  # of a fault or a decision that has an event of its own
+
+
+_CAUSE = "Its `cause` is `death`, `timeout` or `consequence`."
 EVENTS = {
     **{f"{kind}/join": "The actor has started, as `pid` on `host`." for kind in ACTORS.values()},
-    **{f"{kind}/lost": "The actor has died, or was given up." for kind in ACTORS.values()},
+    **{f"{kind}/lost": f"The actor is gone. {_CAUSE}" for kind in ACTORS.values()},
     "callback/failed": "The callback in `value` raised an error.",
     "callback/image": "A callback returned the image `name`, which was saved as `file`.",
     "callback/numbers": "The numbers that the callbacks returned, in `terms`.",
@@ -77,7 +88,7 @@ EVENTS = {
     "producer/end": "The producer has `ended` or was `stopped`, as `value` says.",
     "producer/iteration": "The producer has written an output with these `boxes`.",
     "producer/load": "The producer's process is loading its code.",
-    "producer/lost": "The simulation has died or stalled.",
+    "producer/lost": f"The simulation is gone. {_CAUSE}",
     "producer/restart": "The producer is started again, as a new `epoch`.",
     "producer/start": "The producer has started, as `pid`.",
     "producer/unread": "No reader received the `boxes` of an output.",

@@ -12,7 +12,7 @@ import pytest
 from workflow.diagnosis import activity
 from workflow.diagnosis.agent import start_agent
 from workflow.diagnosis.channel import Channel
-from workflow.diagnosis.collector import EVENTS, MOVED, Collector
+from workflow.diagnosis.collector import EVENTS, Collector
 from workflow.diagnosis.connections import Connections
 from workflow.diagnosis.counters import HostCounters, ProcessCounters
 from workflow.diagnosis.probes import Prober
@@ -117,13 +117,11 @@ def test_an_agent_sees_a_suspended_process_and_exits_when_told():
 @pytest.mark.parametrize(
     ("event", "fields", "expected"),
     [
-        ("learner/lost", {"learner": "a", "why": "a: its process died"}, [("a", "died")]),
-        ("shard/lost", {"node": "a", "why": "killed after no response"}, [("a", "timed_out")]),
-        ("learner/lost", {"learner": "a", "why": MOVED}, []),
+        ("learner/lost", {"learner": "a", "cause": "death", "why": "its weights"}, [("a", "died")]),
+        ("shard/lost", {"node": "a", "cause": "timeout"}, [("a", "timed_out")]),
+        ("learner/lost", {"learner": "a", "cause": "consequence"}, []),
         ("learner/leave", {"learner": "a"}, []),
-        ("producer/lost", {"why": "killed by signal 9"}, [("producer", "died")]),
-        ("producer/lost", {"why": "exit code 1: h5py is not installed"}, [("producer", "died")]),
-        ("producer/lost", {"why": "transform-0 died while connecting, which can crash"}, []),
+        ("producer/lost", {"cause": "death"}, [("producer", "died")]),
         ("vote/fault", POLL | {"standing": "verified"}, [("b", "outvoted")]),
         ("vote/fault", POLL | {"standing": "unresolved"}, []),
         ("reduce/disputed", {"learner": "a", "by": ["b"]}, [("a", "disputed")]),

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from workflow.diagnosis.collector import MOVED
 from workflow.diagnosis.kinds import NETWORK
 from workflow.diagnosis.report import Incident
 from workflow.driver.context import RunContext
@@ -73,7 +72,8 @@ class Remedies:
                 return
 
     def _movable(self) -> Iterator[tuple[ActorHandle, Callable[[], None]]]:
-        run, why, avoided = self._run, DeliberateLoss(MOVED), self._executor.avoided
+        run, avoided = self._run, self._executor.avoided
+        why = DeliberateLoss("moved to another host")
         moves: dict[ActorHandle, Callable[[], None]] = {}
         if len(run.learners.members) > 1:
             moves |= {m.node: partial(run.learners.lose, m.node, why) for m in run.learners.able()}

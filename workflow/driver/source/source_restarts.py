@@ -18,6 +18,7 @@ from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
 from workflow.runtime.waits import STALLED_S, with_start
+from workflow.state.events import LossCause
 from workflow.state.journal import Journal
 from workflow.state.journal_reader import events_reversed
 from workflow.streams.files.queue import SCAN_S, last_written_ns
@@ -310,7 +311,7 @@ class SourceSupervisor:
         """Restart a producer whose reader died while connecting. No data has been sent yet."""
         failure = self._ingest.handshake_failure
         if failure and not self._ingest.in_flight.begun and self.source.may_start_anew():
-            self._log_loss(failure)
+            self._log_loss(failure, LossCause.CONSEQUENCE)
             self._next_generation()
 
     # ------------------------------------------------------------ stalls
@@ -350,7 +351,7 @@ class SourceSupervisor:
             self._stall_reason += f": {self._no_first_iteration()}"
         elif secondary := missing or join.lagging():
             self._stall_reason += f": {secondary}"
-        self._log_loss(self._stall_reason)
+        self._log_loss(self._stall_reason, LossCause.TIMEOUT)
         self.source.give_up()
         self._ingest.give_up()
 
@@ -423,14 +424,14 @@ class SourceSupervisor:
             self._extra_steps += 1
             pacing.extra += 1
 
-    def _log_loss(self, why: str) -> None:
+    def _log_loss(self, why: str, cause: LossCause = LossCause.DEATH) -> None:
         """Log the loss of the producer, once per restart generation."""
         if self._logged_generation >= self.source.epoch:
             return
         self._logged_generation = self.source.epoch
         self._lost_at = time.monotonic()
-        self._loss_reason = "" if why == self._stall_reason else why
-        self._journal.write("producer/lost", why=why, epoch=self.source.epoch)
+        self._loss_reason = "" if cause is LossCause.TIMEOUT else why
+        self._journal.write("producer/lost", why=why, cause=cause, epoch=self.source.epoch)
         log.warning("the producer was lost: %s", why, extra={"kind": "lost producer"})
 
     def lost_for_good(self) -> str:

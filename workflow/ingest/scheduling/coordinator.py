@@ -29,6 +29,7 @@ from workflow.config.schema import TransformsConfig
 from workflow.errors import (
     BillowError,
     ConfigError,
+    ConsequentLoss,
     DataError,
     IterationSkipped,
     NodeLost,
@@ -231,7 +232,7 @@ class IngestCoordinator:
                 continue
             if self._dispatcher.silent_s(reader.call) > STUCK_S:
                 why = f"it hung in '{reader.call.method}' when its stream was lost"
-                self.lose(reader, NodeLost(why))
+                self.lose(reader, ConsequentLoss(why))
                 continue
             self._dispatcher.forget(reader.call)
             reader.call = None

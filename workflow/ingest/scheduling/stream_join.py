@@ -22,6 +22,7 @@ from typing import Any
 
 from workflow.errors import (
     BillowError,
+    ConsequentLoss,
     DataError,
     IterationSkipped,
     NodeLost,
@@ -197,7 +198,7 @@ class StreamJoin:
             if stream.call is None or stream.node.pid is None:  # idle, or being started
                 continue
             if self._dispatcher.silent_s(stream.call) > STUCK_S:
-                self._lose(stream, NodeLost(f"it hung in '{stream.call.method}'"))
+                self._lose(stream, ConsequentLoss(f"it hung in '{stream.call.method}'"))
             else:
                 self._dispatcher.forget(stream.call)
                 stream.call = None

@@ -24,10 +24,10 @@ from collections.abc import Callable, Mapping, Set
 from functools import partial
 from typing import Any
 
-from workflow.diagnosis.collector import RENEWED
 from workflow.errors import (
     BillowError,
     ConfigError,
+    ConsequentLoss,
     DeliberateLoss,
     DeviceFailed,
     PayloadLost,
@@ -296,7 +296,8 @@ class LearnerGroup(LearnerRegistry):
         self._agreement.forget_all()
         for member in [*self.members.values()]:
             if not member.starting:
-                self._replace(member.node, DeliberateLoss(f"{RENEWED}, because {why}"), points=0)
+                loss = DeliberateLoss(f"all learners get new processes, because {why}")
+                self._replace(member.node, loss, points=0)
 
     def invalidate(self, names: Set[str]) -> None:
         """Have learners copy a peer's state, as soon as they respond, before they train again."""
@@ -447,7 +448,8 @@ class LearnerGroup(LearnerRegistry):
         self._agreement.forget(name)
         member = self.members.get(name)
         if member is not None and member.active:
-            self.blame(member.node, why)
+            self.add_suspect(name, why)
+            self._replace(member.node, ConsequentLoss(why), points=PROVEN)
 
     def _replace(
         self, node: ActorHandle, why: object, *, points: int, whole_host: bool = False

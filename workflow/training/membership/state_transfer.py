@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from workflow.errors import BillowError, PayloadLost, QuorumError
+from workflow.errors import BillowError, ConsequentLoss, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import RefList
 from workflow.training.membership.error_reproducer import was_raised
@@ -119,7 +119,7 @@ class StateTransfer:
         why = "no trusted learner can confirm its weights"
         for other in self._learners.able():
             if other is not member:
-                self._learners.lose(other.node, QuorumError(why))
+                self._learners.lose(other.node, ConsequentLoss(why))
         if self._learners.newest is None:
             self._report_rewound(member.name)
         return self._learners.saved_state

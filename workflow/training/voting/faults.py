@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Sequence
 
-from workflow.errors import QuorumError
+from workflow.errors import ConsequentLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.voting.step_vote import Pair, StepVote
@@ -83,7 +83,7 @@ class FaultRecorder:
             if self._weight_mismatches[name] > MAX_RESYNCHRONISATIONS:
                 excluded |= self._evidence.exclude(name, step, BallotFault.WEIGHTS.value)
             actor = vote.replies[name, position].call.node
-            self._learners.lose(actor, QuorumError("its weights differ from the majority's"))
+            self._learners.lose(actor, ConsequentLoss("its weights differ from the majority's"))
         return excluded
 
 
