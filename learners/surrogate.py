@@ -39,7 +39,7 @@ from learners.inference.function import PhysicalFunction
 from learners.inference.parameters import Named, as_dict, device_of
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
-from learners.inference.self_check import difference, verify, verify_weights
+from learners.inference.self_check import difference, verify_model, verify_weights
 from learners.inference.trained import physical_dtype
 from learners.networks import (
     Device,
@@ -540,7 +540,6 @@ def verify_contents(
     """Refuse the model of `contents` if it, or one of its transforms, is not the trained one."""
     with plugin_code.changed_code(allowed=allow_changed_code):
         verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
-        plugin_code.verify_definitions(about, plugin_code.TRANSFORMS)
 
 
 def public_header(about: Mapping[str, Any]) -> dict[str, Any]:
@@ -634,7 +633,7 @@ def load(
 
     def check(model: Any, network: nn.Module, about: Mapping[str, Any], where: object) -> None:
         with checking():
-            verify(model, network, about, where)
+            verify_model(model, network, about, where)
 
     if path.is_dir():
         model = RunFollower(path.absolute(), trust, device).latest()

@@ -97,10 +97,15 @@ def record(
 
 
 def verify(model: Any, network: nn.Module | None, facts: Mapping[str, Any], where: object) -> None:
-    """Raise ChangedCode unless a model and its transforms are those of a checkpoint or an export.
+    """Raise ChangedCode unless a model and its transforms are those of a checkpoint or export."""
+    verify_model(model, network, facts, where)
+    plugin_code.verify_definitions(facts, plugin_code.TRANSFORMS)
 
-    Without its `network`, the model is judged by its source code alone, as the transforms are.
-    """
+
+def verify_model(
+    model: Any, network: nn.Module | None, facts: Mapping[str, Any], where: object
+) -> None:
+    """Raise ChangedCode if a model has changed. Without a network, only its code is compared."""
     what = None if network is None else difference(model, network, facts)
     if what:
         changed = ", ".join(map(str, plugin_code.changed_files(facts)))
@@ -113,7 +118,6 @@ def verify(model: Any, network: nn.Module | None, facts: Mapping[str, Any], wher
         raise ChangedCode(f"{where}: the model {what}, so its results are wrong. {cause}")
     if what is None:
         plugin_code.verify_definitions(facts, plugin_code.MODEL)
-    plugin_code.verify_definitions(facts, plugin_code.TRANSFORMS)
 
 
 def difference(model: Any, network: nn.Module, facts: Mapping[str, Any]) -> str | None:
