@@ -225,6 +225,8 @@ def test_a_partners_reader_that_is_gone_is_replaced_and_nothing_stands_still(
 
     rig, balance = run(tmp_path / "run", "--pace", 0.4, on_turn=strike, silent_s=3)
     assert struck
+    causes = [e["cause"] for e in read_journal(rig.folder) if e["event"] == "partner/lost"]
+    assert causes[0] == ("death" if number == signal.SIGKILL else "timeout")
     assert rig.intake.status.state is StreamState.ENDED
     assert rig.intake.iterations == 30
     assert len(rig.samples) + balance.fates["dropped"] == 60
