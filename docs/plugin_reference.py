@@ -223,13 +223,13 @@ def _items(plugin: type, public: set[type], prefix: str = "") -> Iterator[str]:
 
 
 def _settings(plugin: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the name, type and default of each setting, without the aliases of old releases."""
+    """Yield the name, type and default of each setting."""
     is_dataclass = dataclasses.is_dataclass(plugin)
     hints = get_type_hints(plugin if is_dataclass else plugin.__init__)
     fields = dataclasses.fields(plugin) if is_dataclass else ()
     made = {f.name: f.default_factory() for f in fields if callable(f.default_factory)}
     for name, parameter in inspect.signature(plugin).parameters.items():
-        if name in hints and name not in ("params", "optimizer"):  # which the run supplies
+        if name not in ("params", "optimizer"):  # which the run supplies
             yield name, hints[name], made.get(name, parameter.default)
 
 

@@ -1,7 +1,3 @@
 """Models, optimizers, replay buffers and aggregation rules, and the learner actor that computes
 gradients. A config names the ones that a run uses.
 """
-
-from workflow import aliases
-
-aliases.install(__name__)

@@ -14,7 +14,6 @@ from statistics import NormalDist
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import parameters_of
 from workflow.protocols import Attack, Collusion, Rule
 from workflow.types import Array
 
@@ -113,10 +112,7 @@ def apply_attack(
     if callable(attack):
         own = [honest[i % len(honest)] for i in range(max_byzantine)]
         return np.stack([*honest, *(attack(values, step=step, rng=rng) for values in own)])
-    lie: Callable[..., Array] = attack.lie
-    # Users' attacks may still take `liars`, as the built-in attacks of earlier releases did.
-    keyword = "max_byzantine" if "max_byzantine" in (parameters_of(lie) or ()) else "liars"
-    gradient = lie(honest, rule=rule, **{keyword: max_byzantine})
+    gradient = attack.lie(honest, rule=rule, max_byzantine=max_byzantine)
     return _with_byzantine(honest, gradient, max_byzantine)
 
 

@@ -73,8 +73,6 @@ class Shard:
         defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
         grows: Whether the recent buffer grows beyond `now`, to hold its share of a batch and, up
             to 1 GiB, the newest iteration.
-        fair: False continues a run of an earlier release. That inserts boxes by their index, rounds
-            the replayed share down, and does not draw evenly after the stream's end.
         meshes: Whether the samples lie on meshes of any size, even if `arrays` lacks the edges.
     """
 
@@ -99,7 +97,6 @@ class Shard:
         sampler: Sampler | None = None,
         defers: bool = False,
         grows: bool = False,
-        fair: bool = True,
         meshes: bool = False,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
@@ -123,7 +120,6 @@ class Shard:
         self._reservoir_size = reservoir
         self._fraction = replayed
         self._grows = grows
-        self._fair = fair
         self._has_ended = False
         self._ragged = ragged
         self._meshes = meshes or EDGES in arrays
@@ -196,7 +192,7 @@ class Shard:
         """Return the samples of one iteration in the order in which they enter."""
         # They arrive grouped by transform actor, whose number must not affect the result.
         by_box = sorted(iteration, key=lambda sample: sample.key)
-        if len(by_box) == 1 or not self._fair:
+        if len(by_box) == 1:
             return by_box
         seeds = np.random.SeedSequence([self._seed, self._part, self._seen], spawn_key=(ORDER,))
         return [by_box[i] for i in np.random.default_rng(seeds).permutation(len(by_box))]
@@ -378,12 +374,7 @@ class Shard:
         self._has_ended = has_ended
 
     def batch(
-        self,
-        step: int,
-        moments: Mapping[str, Array],
-        losses: Sequence[BatchLoss] = (),
-        *,
-        told: Any = (),
+        self, step: int, moments: Mapping[str, Array], losses: Sequence[BatchLoss] = ()
     ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
@@ -396,12 +387,11 @@ class Shard:
             step: Training step.
             moments: Normalisation statistics.
             losses: (keys, loss) of earlier batches, for loss-based policies.
-            told: The released name of `losses`.
 
         Returns:
             The manifest, and the `Batch` or its `BatchRecipe`.
         """
-        for keys, loss in told or losses:
+        for keys, loss in losses:
             self._learn(keys, loss)
         rng = np.random.default_rng(np.random.SeedSequence([self._seed, self._part, step]))
         slots, from_now = self._choose_slots(rng)
@@ -450,7 +440,7 @@ class Shard:
         now = np.array(self._recent, dtype=np.intp)
         if len(now) == 0:
             return now, 0
-        if self._has_ended and self._fair:
+        if self._has_ended:
             return self._choose_among_all(now, rng)
         replayed = min(self._taken, self._replayed_count(rng))
         from_now = self._batch_size - replayed
@@ -467,9 +457,7 @@ class Shard:
             fraction = self._keep.replay_fraction(fraction, self._reservoir_size / self._candidates)
         share = self._batch_size * fraction
         whole = int(share + 1e-9)
-        if self._fair or self._batch_size == 1:
-            return whole + int(rng.random() < share - whole)
-        return max(whole, self._batch_size - len(self._recent))
+        return whole + int(rng.random() < share - whole)
 
     def _choose_among_all(self, now: Array, rng: np.random.Generator) -> tuple[Array, int]:
         """Like `_choose_slots`, without a preference for either buffer."""

@@ -14,6 +14,7 @@ model plug-in rebuilds the network.
 
 from __future__ import annotations
 
+import copy
 import importlib.util
 import json
 import logging
@@ -58,13 +59,13 @@ from workflow.abilities.model_abilities import (
     wants_context,
 )
 from workflow.abilities.transform_abilities import DescribesUnits, supports
-from workflow.aliases import canonical_specs
-from workflow.aliases.stored_text import keep_stored_text
 from workflow.arrays.digests import digest_of, digest_of_weights
 from workflow.arrays.stored import is_intact
 from workflow.contract import DataContract, extremes
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.guest import as_guest
+from workflow.migrations.metadata import current_header
+from workflow.migrations.stored_text import keep_stored_text
 from workflow.protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
@@ -516,7 +517,7 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     weights = inference_weights(state)
     about = build_header(facts, weights, moments) | source_facts(path)
     saved = resume_arrays(path)
-    about |= extremes.to_header(stored_extremes(saved))
+    about |= extremes.to_header(stored_extremes(path))
     about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
     arrays = {
         **weights,
@@ -765,7 +766,7 @@ def build_header(
     facts: Mapping[str, Any], weights: Mapping[str, Array], moments: Mapping[str, Array]
 ) -> dict[str, Any]:
     """Return `Surrogate.about` from a checkpoint's metadata, without what it says of the source."""
-    kept = canonical_specs(facts["kept"])
+    kept = copy.deepcopy(facts["kept"])
     keep_stored_text(kept, kept)
     model = plugins.build(kept["learners.model"], "learners.model")
     chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
@@ -841,7 +842,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
             f"{path} is damaged: its arrays do not match their checksum. Copy or export it again."
         )
     try:
-        about = canonical_specs(json.loads(header["about"]))
+        about = current_header(json.loads(header["about"]))
         keep_stored_text(about, about)
         required = ("model", "normaliser", *(("onnx", "arrays") if graph else ()))
         return arrays, {**about, **{name: about[name] for name in required}}, graph

@@ -16,7 +16,6 @@ from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
 from workflow import plugins
 from workflow.abilities.model_abilities import supports
-from workflow.aliases.keywords import batch_size_method
 from workflow.errors import ConfigError
 from workflow.plugins import Call
 
@@ -82,7 +81,7 @@ class Scheduled:
     steps: int | None = None
 
     def for_batch_size(self, batch_size: int) -> Scheduled:
-        return replace(self, optimizer=batch_size_method(self.optimizer)(batch_size))
+        return replace(self, optimizer=self.optimizer.for_batch_size(batch_size))
 
     def build(self, parameters: Mapping[str, nn.Parameter]) -> ScheduledOptimizer:
         plugin: Any = self.optimizer

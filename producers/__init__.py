@@ -1,6 +1,3 @@
 """Producers of frames: plasma simulations, a load generator and playback of recordings."""
 
 from producers.kernel_cache import kernels_folder as kernels_folder
-from workflow import aliases
-
-aliases.install(__name__)

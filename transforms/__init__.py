@@ -1,7 +1,3 @@
 """Stages of the transform chain, which turns a frame into a training sample, and the running
 normaliser. A config names the ones that a run uses.
 """
-
-from workflow import aliases
-
-aliases.install(__name__)

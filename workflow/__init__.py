@@ -1,11 +1,1 @@
-"""The pipeline that connects a running simulation to model training. `streams` transports
-frames, `ingest` turns them into samples, `training` and `aggregation` compute updates, `state`
-persists progress, and `driver` runs them on an executor from `runtime`. The public API is in
-`billow`.
-"""
-
-from workflow import aliases
-
-__all__ = ["load_run"]  # imported on first use, through the alias table
-
-aliases.install(__name__)
+"""The machinery of a run. The public API is in `billow`, and the architecture page has a map."""

@@ -28,10 +28,10 @@ from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from workflow.aliases.keywords import current_keywords
-from workflow.aliases.stored_text import StoredText
 from workflow.errors import ConfigError, add_context
 from workflow.guest import search_working_folder
+from workflow.migrations.names import field_hint, path_hint
+from workflow.migrations.stored_text import StoredText
 from workflow.utils import saved_objects
 from workflow.utils.habits import form_hint, habit_hint
 from workflow.utils.tracebacks import SHIPPED as SHIPPED
@@ -255,6 +255,8 @@ def _import(path: str, where: str) -> Any:
     if not module_name or not attribute or len(path) > 255:
         hint = _suggest_builtin(shorten(path)) or form_hint(where)
         raise ConfigError(f"{where}: {show(path)} must have the form 'package.module:Name'.{hint}")
+    if hint := path_hint(path):
+        raise ConfigError(f"{where}: there is no '{path}'.{hint}")
     _check_location(module_name, where)
     try:
         module = importlib.import_module(module_name)
@@ -579,15 +581,11 @@ def _plain(value: Any, where: str) -> Any:
 
 def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
     """Create a dataclass from plain values, validating each against the type of its field."""
-    try:
-        values = current_keywords(factory, values)
-    except ValueError as e:
-        raise ConfigError(f"{where}: {e}") from e
     hints = typing.get_type_hints(factory)
     known = {f.name: f for f in dataclasses.fields(factory) if f.init}
     for key in values:
         if key not in known:
-            hint = _suggest_key(key, known, where)
+            hint = field_hint(factory, key) or _suggest_key(key, known, where)
             raise ConfigError(f"{where}.{key}: {factory.__name__} has no such field.{hint}")
     missing = [
         name

@@ -522,7 +522,7 @@ class _DigestOnDemand:
         vars(batch)["digest"] = value
 
 
-@dataclass(frozen=True, kw_only=True, init=False)
+@dataclass(frozen=True, kw_only=True)
 class Batch(_ReadOnlyArrays):
     """A micro-batch: the input for one gradient.
 
@@ -539,26 +539,10 @@ class Batch(_ReadOnlyArrays):
     step: int
     part: int
     arrays: Mapping[str, Array]
-    sample_keys: tuple[Key, ...]
+    sample_keys: tuple[Key, ...] = ()
     from_now: int
     seed: int
     digest: str = _DigestOnDemand()  # type: ignore[assignment]
-
-    def __init__(
-        self,
-        *,
-        step: int,
-        part: int,
-        arrays: Mapping[str, Array],
-        sample_keys: tuple[Key, ...] = (),
-        from_now: int,
-        seed: int,
-        digest: str = "",
-        rows: tuple[Key, ...] | None = None,  # the released name of `sample_keys`
-    ) -> None:
-        vars(self).update(step=step, part=part, arrays=arrays, from_now=from_now, seed=seed)
-        vars(self).update(sample_keys=sample_keys if rows is None else rows, digest=digest)
-        self.__post_init__()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,15 +36,15 @@ seed: 1
 source:
   name: trial
   producer: {{use: "benchmarks.faults.ticker:Ticker", last: {LAST}}}
-  stream: {{silence_s: {SILENCE_S}, lost_deadline_s: 30, open_deadline_s: 90}}
+  stream: {{idle_timeout_s: {SILENCE_S}, lost_timeout_s: 30, open_timeout_s: 90}}
 transforms:
   count: {READERS}
-  silent_s: 30
+  timeout_s: 30
   chain:
     - {{use: "transforms.subsample:Subsample", species: e, particles: 64}}
     - {{use: "transforms.phase_space:PhaseSpace", species: e, change: never}}
-held_out: {{every: 5}}
-replay: {{now: 6, reservoir: 60, rows: 6, batches_per_sample: 0.5}}
+validation: {{every: 5}}
+replay: {{recent: 6, reservoir: 60, batch_size: 6, batches_per_sample: 0.5}}
 learners:
   use: "benchmarks.faults.mean_learner:Learner"
   count: 1

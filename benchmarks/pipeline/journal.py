@@ -8,7 +8,7 @@ emitting thread (which delays the run; the cost of empty calls is subtracted) an
 thread. The last row covers rereading the events in the same process for the terminal display.
 
 The load test reads N events, three quarters of them losses with their terms, with
-`workflow.load_run`. Its baseline calls `json.loads` on each line and builds one array per field.
+`billow.load_run`. Its baseline calls `json.loads` on each line and builds one array per field.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any, TextIO
 import numpy as np
 
 from benchmarks.common.rows import row, show, timed
-from workflow import load_run
+from billow import load_run
 from workflow.monitor.terminal import LiveView
 from workflow.state.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
 from workflow.state.journal_reader import tail

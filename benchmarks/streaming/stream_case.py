@@ -153,13 +153,13 @@ def config(
         },
         "transforms": {
             "count": readers,
-            "ahead": 32,
+            "prefetch": 32,
             "chain": [
                 {"use": "transforms.subsample:Subsample", "particles": PARTICLES},
                 {"use": "transforms.phase_space:PhaseSpace"},
             ],
         },
-        "held_out": {"every": 1_000_000},
+        "validation": {"every": 1_000_000},
         "replay": {"batches_per_sample": 1e-9},
         "learners": {
             "count": 1,

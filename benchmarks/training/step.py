@@ -124,7 +124,7 @@ def config(case: Case, learners: int) -> dict[str, Any]:
                 "groups": {"particles": [[0, 1, 2]]},
             },
         },
-        "held_out": {"evaluate_every": never},
+        "validation": {"evaluate_every": never},
         "replay": {
             "recent": 2,
             "reservoir": 60,

@@ -229,7 +229,7 @@ class Exporter:
                 raise
             self.notes.append(f"Latency and error were not measured: {type(e).__name__}: {e}")
         if not self._held_out:
-            self.notes.append("The held-out error is unknown: there are no validation samples.")
+            self.notes.append("The validation error is unknown: there are no validation samples.")
         if self._plain:
             return file.about, {k: {"original": row["exported"], **row} for k, row in table.items()}
         self._note_costs(table)

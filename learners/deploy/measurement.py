@@ -22,7 +22,7 @@ from workflow.types import Array
 Batch = Mapping[str, Array]  # (samples, ...), not normalised
 Runner = Callable[[Batch], dict[Output, Array]]
 TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls
-SIZE, LOSS, ERROR = "size [bytes]", "normalised held-out loss in torch", "held-out error"
+SIZE, LOSS, ERROR = "size [bytes]", "validation loss in torch", "error in the network's units"
 DEVIATION = "rms deviation from the original"
 
 

@@ -48,6 +48,3 @@ def _estimate(gradients: Sequence[Array], update: Array) -> Array:
     gram[-1] = gram[:, -1] = np.where(np.isfinite(to_mean), to_mean, gram[-1])
     np.fill_diagonal(gram, norms**2)
     return np.asarray(gram)
-
-
-mean_with_products = mean_and_gram  # the released name, which also takes its old keywords

@@ -16,7 +16,7 @@ import numpy as np
 
 from learners.reducers.angles import agreement, cosines, gram_matrix, lengths
 from learners.reducers.bounds import guarantee
-from learners.reducers.means import mean_with_products
+from learners.reducers.means import mean_and_gram
 from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import Mean, Median, TrimmedMean, protect_statistics
 from learners.reducers.suspicion import Suspicion, find_suspects
@@ -154,7 +154,7 @@ class Reducer:
             why = f"quorum: {len(arrays)} usable of {self._quorum} required"
             return None, gram_matrix(arrays), why
         if isinstance(rule, Mean):
-            return *mean_with_products(arrays), ""
+            return *mean_and_gram(arrays), ""
         rows = self._rows(arrays)
         values, reason = self._apply(rule, rows[:-1])
         if values is None:
@@ -313,7 +313,7 @@ def _most_common(sizes: Sequence[int]) -> int | None:
 
 
 def gradient_stats(
-    names: Sequence[str], gram: Array, rule: Rule, *, has_update: bool = True, made: bool = True
+    names: Sequence[str], gram: Array, rule: Rule, *, has_update: bool = True
 ) -> dict[str, Any]:
     """Compute the gradient statistics of one step.
 
@@ -321,14 +321,13 @@ def gradient_stats(
         names: Learner of each gradient.
         gram: Gram matrix of the gradients, followed by the update if `has_update`.
         rule: The rule that was applied.
-        has_update, made: Whether an update was produced; the latter is its released name.
+        has_update: Whether an update was produced.
 
     Returns:
         Per-learner `norms`, `cosines` to the update and `agreement` with the others, and the
         update's `norm` and `guarantee` (learners/reducers/bounds.py). Without an update, `norm` is
         0 and only `norms` is filled.
     """
-    has_update = has_update and made
     norms = dict(zip(names, lengths(gram).tolist(), strict=not has_update))
     if not has_update:
         return {"norms": norms, "cosines": {}, "agreement": {}, "norm": 0.0, "guarantee": {}}

@@ -129,7 +129,7 @@ class Callbacks:
         facts = {**request.facts, "step": request.step}
         about = (
             build_header(facts, weights, request.moments)
-            | DataContract.from_stored(facts).to_header()
+            | DataContract.from_stored(facts).to_stored()
         )
         needs = self._model.needs()
         needed = [

@@ -18,8 +18,8 @@ from learners.replica.weight_matching import Leftovers, load_billow_weights, loa
 from learners.state.snapshots import WEIGHTS, copy_network, lazy_weights
 from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes, network_seed
-from workflow.aliases import canonical_specs
 from workflow.errors import CheckpointError, ConfigError
+from workflow.migrations.metadata import current_header
 from workflow.plugins import Call, expand_path, shorten
 from workflow.protocols import SELF_CHECK
 from workflow.state.checkpoint import (
@@ -131,10 +131,9 @@ def pretrained_facts(source: str) -> dict[str, Any] | None:
             facts |= {"model": kept["learners.model"], "normaliser": kept["transforms.normaliser"]}
         else:
             with safe_open(path, framework="numpy") as file:
-                facts = json.loads((file.metadata() or {})["about"])
+                facts = current_header(json.loads((file.metadata() or {})["about"]))
     except (CheckpointError, KeyError, OSError, SafetensorError, ValueError):
         return None
-    facts = canonical_specs(facts)
     return {**facts, "network_seed": network_seed(facts["model"], facts.get("seed", 0))}
 
 

@@ -33,13 +33,6 @@ ENCODED = ".json"  # ends the key of an entry that is neither a tensor nor a num
 CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 
-def flat_gradient(parameters: Iterable[torch.nn.Parameter]) -> Array:
-    """Concatenate all gradients into (d,) float32, with zeros for unused parameters."""
-    layout = FlatLayout(parameters)
-    layout.pack(out := torch.empty(layout.size, dtype=torch.float32))
-    return out.numpy()
-
-
 def set_gradient(parameters: Iterable[torch.nn.Parameter], values: Tensor) -> None:
     """Set the gradients from a flat (d,) tensor, skipping frozen parameters."""
     FlatLayout(parameters).set_gradients(values)

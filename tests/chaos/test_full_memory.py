@@ -25,8 +25,8 @@ transforms:
   chain:
     - {{use: "transforms.subsample:Subsample", species: e, particles: {particles}}}
     - {{use: "transforms.phase_space:PhaseSpace", species: e, change: never}}{more}
-held_out: {{every: 5, keep: 16}}
-replay: {{now: 2, reservoir: 4, rows: 4, batches_per_sample: 1}}
+validation: {{every: 5, max_samples: 16}}
+replay: {{recent: 2, reservoir: 4, batch_size: 4, batches_per_sample: 1}}
 learners:
   use: "benchmarks.faults.mean_learner:Learner"
   count: 2
@@ -75,7 +75,7 @@ def test_b39_a_process_that_is_killed_for_its_memory_is_told_so_and_replaced(tmp
         tmp_path,
         text,
         "source.producer.pace_s=0.1",
-        "transforms.silent_s=300",
+        "transforms.timeout_s=300",
         RAY_memory_usage_threshold=f"{threshold:.4f}",
         RAY_memory_monitor_refresh_ms="100",
     )

@@ -25,7 +25,7 @@ def moment():
 
 
 def kill(node, at_step, number="KILL"):
-    return f"faults=[{{at_step: {at_step}, node: {node}, signal: {number}}}]"
+    return f"faults=[{{at_step: {at_step}, actor: {node}, signal: {number}}}]"
 
 
 def check(finished, moment):
@@ -122,7 +122,7 @@ def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(ru
     finished = run_small(
         *LONGER,
         "learners.checkpoint_every=20",
-        "faults=[{at_step: 50, node: learner-0}, {at_step: 50, node: learner-1}]",
+        "faults=[{at_step: 50, actor: learner-0}, {at_step: 50, actor: learner-1}]",
         inline=False,
         on_turn=lambda run: run.checkpointer.wait(),  # checkpoint 40 is complete before the kill
     )
@@ -143,8 +143,8 @@ def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(ru
 def test_a_frozen_producer_is_stalled_and_then_lost(run_small, moment):
     finished = run_small(
         *LONGER,
-        "source.stream.silence_s=1",
-        "source.stream.lost_deadline_s=2",
+        "source.stream.idle_timeout_s=1",
+        "source.stream.lost_timeout_s=2",
         kill("producer", moment, "STOP"),
         inline=False,
     )
@@ -160,7 +160,7 @@ def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_
     finished = run_small(
         "source.producer.last_step=200",
         "source.producer.pace_s=0.12",
-        "faults=[{at_step: 20, node: transform-0}, {at_step: 20, node: transform-1}]",
+        "faults=[{at_step: 20, actor: transform-0}, {at_step: 20, actor: transform-1}]",
         inline=False,
     )
     summary = finished.summary
@@ -194,8 +194,8 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
 ):
     finished = run_small(
         *LONGER,
-        "reducer.deadline_s=3",
-        "learners.silent_s=3",
+        "reducer.timeout_s=3",
+        "learners.timeout_s=3",
         kill(node, moment, "STOP"),
         inline=False,
     )
@@ -215,8 +215,8 @@ def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, reference
     finished = run_small(
         *LONGER,
         "learners.count=3",
-        "reducer.deadline_s=3",
-        "learners.silent_s=4",
+        "reducer.timeout_s=3",
+        "learners.timeout_s=4",
         kill("learner-2", moment, "STOP"),
         inline=False,
     )
@@ -232,7 +232,7 @@ def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, reference
 @pytest.mark.slow
 def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_small, moment):
     finished = run_small(
-        *LONGER, "transforms.silent_s=4", kill("transform-0", moment, "STOP"), inline=False
+        *LONGER, "transforms.timeout_s=4", kill("transform-0", moment, "STOP"), inline=False
     )
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()

@@ -12,16 +12,18 @@ from contextlib import closing
 import numpy as np
 import psutil
 import pytest
-from learners.peers.learner import PeerLearner
 
 from learners.autoencoder import PointCloudVAE
+from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.peers.links import multi_link
 from learners.peers.transport import ExchangeFailed
+from learners.peers.worker import Worker
 from learners.reducers.rules import Mean
 from tests.support import members as m
 from tests.support.members import on_all, until
 from workflow.averaging.blocks import Block, Contribution
+from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GroupSpec, choose_scheme, obstacles
 from workflow.types import Batch
 
@@ -176,22 +178,20 @@ def test_a_caller_without_the_secret_is_disconnected(hosts):
 
 def make_learner(state, rank, secret):
     model = PointCloudVAE(points=64, features=3, heads=(512, 512), device="cpu")
-    state.learner = PeerLearner(
-        name=f"learner-{rank}",
-        model=model,
-        optimizer=Adam(lr=1e-3),
-        seed=1,
-        rule=Mean(),
-        gradients=2,
+    name, optimizer = f"learner-{rank}", Adam(lr=1e-3)
+    state.learner = Worker(
+        TorchLearner(name=name, model=model, optimizer=optimizer, seed=1),
+        name=name,
+        aggregation=Aggregation(rule=Mean(), gradients=2, optimizer=optimizer),
     )
     state.place = {"rank": rank, "size": 2, "timeout_s": m.NEVER_S, "secret": secret}
-    state.offered, _ = state.learner.describe("unused", ["link0", "link1"])
+    state.offered, state.shape = state.learner.describe("unused", ["link0", "link1"], None, None)
     return state.offered
 
 
 def learner_listens(state, scheme):
     group = GroupSpec(scheme=scheme, addresses=state.offered.addresses, **state.place)
-    return state.learner.listen(group)
+    return state.learner.listen(group, state.shape)
 
 
 def learner_trains(state, endpoints):

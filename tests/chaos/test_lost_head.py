@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-import workflow
 from tests.support.runs import SMALL, with_numpy_learner
 from workflow.driver.checkpoints import resume
 from workflow.state.journal import read_journal
@@ -50,6 +49,6 @@ def test_a_run_whose_ray_loses_its_head_says_so_and_can_be_resumed(tmp_path):
     said, _ = run.communicate(timeout=ENDS_S)
     assert run.returncode == 3, said
     assert "Ray's head" in said
-    assert workflow.load_run(folder).state == "failed"
+    assert billow.load_run(folder).state == "failed"
     assert list(read_journal(folder))[-1]["event"] == "run/end"
     assert resume.find(folder).facts["step"] >= 5

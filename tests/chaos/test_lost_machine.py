@@ -10,7 +10,7 @@ import time
 import pytest
 from ray.cluster_utils import Cluster
 
-import workflow
+import billow
 from benchmarks.streaming import frame_counts
 from tests.support.command_line import BILLOW
 from tests.support.plugins import large_frames
@@ -63,7 +63,7 @@ def add_node(cluster):
     "how",
     [
         [],
-        ["learners.count=4", "replay.parts=2", "reducer.redundancy=3"],
+        ["learners.count=4", "replay.micro_batches=2", "reducer.redundancy=3"],
         ["reducer.count=2", "reducer.sends=weights"],
     ],
     ids=["one reducer", "votes", "reducers that send weights"],
@@ -92,7 +92,7 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
         cluster.remove_node(doomed, allow_graceful=False)
         said, _ = run.communicate(timeout=400)
     assert run.returncode == 0, said
-    summary = workflow.load_run(folder).summary
+    summary = billow.load_run(folder).summary
     assert summary["status"] == "ended"
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert summary["restarts"] >= 4
@@ -113,7 +113,7 @@ def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead
     config = large_frames.write_config(tmp_path, 10)
     first = frame_counts.command(folder, "run", config, "--out", folder, address, *options)
     subprocess.run(first, check=True)
-    steps = workflow.load_run(folder).summary["training_steps"]
+    steps = billow.load_run(folder).summary["training_steps"]
     large_frames.write_config(tmp_path, 40)
     command = frame_counts.command(folder, "run", "--resume", folder, "--plain", address)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
@@ -129,7 +129,7 @@ def test_frames_stay_with_their_shards_and_a_run_goes_on_without_those_of_a_dead
         finally:
             run.kill()
     assert run.returncode == 0, said
-    summary = workflow.load_run(folder).summary
+    summary = billow.load_run(folder).summary
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert any(e["event"] == "sample/lost" for e in events(folder))
     ended, resumed, _ = frame_counts.recorded(folder)
@@ -160,7 +160,7 @@ def test_time_windows_on_the_nodes_go_on_when_a_machine_dies(cluster, tmp_path):
         finally:
             run.kill()
     assert run.returncode == 0, said
-    summary = workflow.load_run(folder).summary
+    summary = billow.load_run(folder).summary
     assert summary["ledger_closed"], summary["ledger"]["open"]
     lost = {e["node"] for e in events(folder) if e["event"] == "transform/lost"}
     assert any(name.startswith("window-") for name in lost)

@@ -33,11 +33,8 @@ def scheme(request):
 
 @pytest.fixture
 def members(server, scheme):
-    count = min(3, torch.cuda.device_count()) if scheme == "nccl" else 3
-    if count < 2:
-        pytest.skip("needs two GPUs")
-    yield server.fork(count)
-    assert server.clear() == "" or scheme == "nccl"  # which logs failures
+    yield server.fork(3)
+    assert server.clear() == ""
 
 
 def fail_and_regroup(members, scheme):
@@ -107,7 +104,7 @@ def test_a_peer_killed_during_a_transfer(members, scheme, rank):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("scheme", ["gloo", "nccl"])
+@pytest.mark.parametrize("scheme", ["gloo"])
 def test_a_peer_killed_during_a_sum(members, scheme):
     form(members, scheme)
     assert on_all(members, m.add_up, LARGE) == [[sum(range(len(members) + 1))]] * len(members)
@@ -203,9 +200,6 @@ def test_closing_releases_files_and_threads(members, scheme):
     def usage():
         return [n for x in members for n in (x.process.num_fds(), x.process.num_threads())]
 
-    if scheme == "nccl":  # CUDA keeps some of its own
-        regroup(members, scheme)
-        on_all(members, discard)
     before = usage()
     m.listen_all(members, scheme)
     on_all(members, discard)

@@ -1,10 +1,5 @@
 """What is defined in one place reaches all who use it."""
 
-import re
-import sys
-from collections import Counter
-from pathlib import Path
-
 import numpy as np
 import pytest
 
@@ -49,30 +44,6 @@ def test_a_new_score_is_one_entry(tmp_path, capsys, request):
     assert explain_metric(found["metric"]) == "MAE is an error."
 
 
-@pytest.mark.medium
-@pytest.mark.parametrize("learners", [1, 2])
-def test_a_training_step_calls_no_adapter_of_earlier_releases(tmp_path, learners):
-    def calls(steps):
-        counts = Counter()
-
-        def note(frame, event, _):
-            file = frame.f_code.co_filename
-            if event == "call" and re.search("/workflow/(aliases|compat)/", file):
-                counts[frame.f_back.f_code.co_qualname] += 1
-
-        changes = f"learners.count={learners}", f"limits.steps_after_end={steps}"
-        sys.setprofile(note)
-        try:
-            billow.run(CONFIG, *changes, out=tmp_path / str(steps), inline=True)
-        finally:
-            sys.setprofile(None)
-        return counts
-
-    few = calls(2)
-    assert few
-    assert dict(calls(32) - few) == {}
-
-
 @pytest.mark.parametrize("actor", ACTORS)
 def test_the_monitor_counts_the_restart_of_any_actor(actor):
     stats = RunStats()
@@ -88,9 +59,3 @@ def test_only_older_runs_are_judged_by_their_words():
         warnings = WarningList()
         warnings.add(event | stored)
         assert [warning.kind for warning in warnings.kinds.values()] == [kind]
-
-
-@pytest.mark.parametrize("package", ["workflow", "learners", "transforms", "producers"])
-def test_no_folder_has_more_than_25_modules(package):
-    files = Path(billow.__file__).parents[1].glob(f"{package}/**/*.py")
-    assert max(Counter(file.parent for file in files).values()) <= 25

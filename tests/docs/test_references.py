@@ -14,10 +14,9 @@ import billow
 from docs import command_reference
 from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
-from workflow.aliases import canonical
-from workflow.aliases.tables.config import CONFIG_KEYS
 from workflow.cli.app import _benchmarks, _parse, _parser
-from workflow.config.aliases import join
+from workflow.config.yaml import join
+from workflow.migrations.names import KEYS
 
 PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"
 CONTENTS = DOCS / "contents.md"
@@ -105,11 +104,10 @@ def test_plug_in_reference_is_current():
     assert "`liars`" not in page  # an alias of an old release
 
 
-def test_public_plug_ins_exist_under_their_current_paths():
+def test_public_plug_ins_exist():
     paths = public_paths()
     assert "transforms.fields:NextStep" in paths
     for path in paths:
-        assert canonical(path) == path
         assert resolve_name(path).__doc__
 
 
@@ -159,9 +157,7 @@ def test_help_describes_every_flag():
 def test_upgrading_page_lists_exactly_the_old_keys():
     rows = re.findall(r"^\| `([\w.]+)` \| `(\w+)` \|$", prose(DOCS / "upgrading.md"), re.M)
     assert dict(rows) == {
-        join(section, new): old
-        for section, renamed in CONFIG_KEYS.items()
-        for old, new in renamed.items()
+        join(section, new): old for section, renamed in KEYS.items() for old, new in renamed.items()
     }
 
 

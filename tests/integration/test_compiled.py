@@ -13,7 +13,7 @@ import pytest
 import billow
 from tests.support.command_line import started, wait_until
 from workflow import streams
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.config.loader import load_config
 from workflow.ingest.tiles import tiled
 from workflow.streams.status import OVER

@@ -5,7 +5,7 @@ import pytest
 
 import billow
 from tests.support.plugins import graphs
-from workflow.cli import main
+from workflow.cli.app import main
 
 pytestmark = pytest.mark.slow
 

@@ -41,7 +41,7 @@ def test_resuming_is_exact_and_the_export_has_the_reported_loss(kind, tmp_path):
 @pytest.mark.parametrize(
     "setting",
     [
-        "learners.count=3 replay.parts=2 reducer.redundancy=3",
+        "learners.count=3 replay.micro_batches=2 reducer.redundancy=3",
         "reducer.count=2 reducer.sends=weights",
     ],
 )
@@ -56,7 +56,7 @@ def test_votes_and_a_sharded_optimizer_give_the_same_loss(setting, tmp_path):
 @pytest.mark.parametrize("kind", ["bn", "lazy"])
 def test_a_killed_learner_changes_no_bit(kind, ray_session, tmp_path):
     one = [f"{KIND}={kind}", "limits.steps_after_end=100"]
-    faults = "faults=[{at_step: 10, node: learner-0}]"
+    faults = "faults=[{at_step: 10, actor: learner-0}]"
     calm = run_in(tmp_path, *one, text=CONFIG, inline=True)
     killed = run_in(tmp_path, *one, faults, text=CONFIG, inline=False, name="killed")
     assert killed.summary["restarts"], killed.explain()

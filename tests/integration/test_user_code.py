@@ -11,7 +11,7 @@ import billow
 from learners.replay import Shard
 from tests.support import user_code
 from tests.support.user_code import HERE, NEXT, wave_config
-from workflow.cli import main
+from workflow.cli.app import main
 
 # The compiler of torch triggers these warnings itself.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
@@ -50,7 +50,7 @@ def test_batches_of_one_sample_are_recent_or_replayed(tmp_path, inline, monkeypa
 
     if inline:
         monkeypatch.setattr(Shard, "batch", watched)
-    settings = ("replay.batch_size=1", "replay.now=2", "learners.count=2")
+    settings = ("replay.batch_size=1", "replay.recent=2", "learners.count=2")
     run = billow.run(wave_config(tmp_path), *settings, out=tmp_path / "run", inline=inline)
     assert run.summary["loss_last"] < run.summary["loss_first"] / 2
     assert run.summary["updates_skipped"] == 0
@@ -118,7 +118,7 @@ def test_an_optimizer_keeps_the_state_of_its_groups(tmp_path, inline):
     config = wave_config(tmp_path, optimizer=optimizer, count=2, checkpoint_every=20)
     whole = billow.run(config, out=tmp_path / "run", inline=True).summary["weights_digest"]
     start = tmp_path / "run/checkpoints/step-000020"
-    faults = [] if inline else ["faults=[{node: learner-1, at_step: 25}]"]
+    faults = [] if inline else ["faults=[{actor: learner-1, at_step: 25}]"]
     resumed = billow.resume(start, *faults, out=tmp_path / "resumed", inline=inline).summary
     assert resumed["weights_agree"]
     assert resumed["weights_digest"] == whole

@@ -22,7 +22,7 @@ def test_it_exports_the_best_average_and_resumes(tmp_path):
     assert read_metadata(run / "checkpoints" / "step-000006")["format"] == 6
     assert export(run, tmp_path / "model.safetensors")["step"] == 4
     model = billow.load_model(tmp_path / "model.safetensors")
-    assert model.about["source"]["fill_values"] == [-9999]
+    assert model.contract.fill_values == (-9999,)
     truth = model.examples["target"]
     found = model.predict({"input": model.examples["input"]})["target"]
     assert np.array_equal(np.isnan(found), np.isnan(truth))

@@ -45,7 +45,7 @@ transforms:
   count: 1
   plasma_preview: false
   chain: [{use: "tests.simulation.schedules:sample", records: [e/momentum], outputs: [x]}]
-held_out: {every: 8, evaluate_every: 7}
+validation: {every: 8, evaluate_every: 7}
 replay: {recent: 3, reservoir: 4, batch_size: 2}
 learners:
   model: {use: "tests.simulation.schedules:Regression"}

@@ -25,8 +25,8 @@ WORK = (
     "replay.micro_batches=2",
     "replay.batches_per_sample=0.9",
     "replay.batch_size=1",
-    "held_out.every=4",
-    "held_out.evaluate_every=15",
+    "validation.every=4",
+    "validation.evaluate_every=15",
     "transforms.normaliser={use: 'transforms.normalise:RunningNormaliser'}",
     f"learners.checkpoint_every={EVERY}",
     "learners.keep_checkpoints=9",
@@ -110,7 +110,7 @@ SETTLED = replace(
         *WORK,
         "source.producer.last=9",
         "limits.steps_after_end=90",
-        "held_out.evaluate_every=30",
+        "validation.evaluate_every=30",
     ),
     settings=("learners.count=4",),
 )
@@ -211,7 +211,7 @@ def test_a_resume_ends_like_the_whole_run(tmp_path, faults):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("ranking", [(), ("held_out.patience=50",)])
+@pytest.mark.parametrize("ranking", [(), ("validation.patience=50",)])
 def test_checkpoints_by_time_change_no_result_and_resume_exactly(tmp_path, monkeypatch, ranking):
     schedule = replace(CALM, work=(*WORK, *ranking), step_s=0.3)
     (tmp_path / "usual").mkdir()

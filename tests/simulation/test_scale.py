@@ -15,8 +15,8 @@ WORK = (
     "replay.micro_batches=3",
     "replay.batches_per_sample=4",
     f"limits.max_steps={STEPS}",
-    "held_out.evaluate_every=20",
-    "held_out.every=4",
+    "validation.evaluate_every=20",
+    "validation.every=4",
 )
 CALM = Schedule(0, "mean", WORK, ("learners.count=3", COLLECTIVE), (), 0.02, 1e-4, 2**10)
 

@@ -119,7 +119,7 @@ def test_a_frozen_reducer_costs_about_a_second_of_virtual_time(tmp_path):
     schedule = replace(
         draw(0),
         work=("replay.batches_per_sample=1", "replay.micro_batches=1"),
-        settings=("reducer.count=2", "reducer.timeout_s=20", "held_out.evaluate_every=100"),
+        settings=("reducer.count=2", "reducer.timeout_s=20", "validation.evaluate_every=100"),
         faults=(Fault(step=3, delay_s=0.0, actor="reducer-1", frozen_s=8.0),),
         defect=None,
         step_s=0.05,

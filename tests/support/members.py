@@ -24,13 +24,11 @@ from learners.peers.distributed import GlooTransport
 from learners.peers.links.multi_link import MultiLinkTransport
 from learners.peers.shared_memory import SharedMemoryTransport
 from workflow.averaging.schemes import GroupSpec
-from workflow.compat.adapters.on_device import NcclTransport
 
 PATIENCE_S = 60
 NEVER_S = 3600  # a test that depends on this timeout fails
 TRANSPORTS = {
     "gloo": GlooTransport,
-    "nccl": NcclTransport,
     "multi_link": MultiLinkTransport,
     "shared_memory": lambda group: SharedMemoryTransport(group, 2**27),
 }
@@ -152,8 +150,6 @@ def form(members, scheme, **options):
 
 
 def listen(state, group):
-    if group.scheme == "nccl":
-        torch.cuda.set_device(group.rank)
     state.transport, state.started, state.count = TRANSPORTS[group.scheme](group), [], 0
     return state.transport.endpoint
 

@@ -43,8 +43,8 @@ transforms:
   normaliser:
     use: transforms.normalise:RunningNormaliser
     groups: {particles: [[0, 1, 2], [3, 4, 5]]}
-held_out: {every: 5, evaluate_every: 10}
-replay: {now: 4, reservoir: 20, rows: 4, batches_per_sample: 2}
+validation: {every: 5, evaluate_every: 10}
+replay: {recent: 4, reservoir: 20, batch_size: 4, batches_per_sample: 2}
 learners:
   count: 2
   model:
@@ -55,7 +55,7 @@ learners:
     decoder: [32]
     latent: 8
   optimizer: {use: "learners.optimizers:Adam", lr: 2.0e-3}
-reducer: {rule: mean, quorum: 0.5, deadline_s: 60}
+reducer: {rule: mean, quorum: 0.5, timeout_s: 60}
 """
 
 

@@ -84,7 +84,7 @@ class Aggregation:
     def asks_for_sums(self) -> bool:
         """Whether the config has a setting under which no rank sees the individual gradients."""
         scheduled = not isinstance(self.averaging, Cheapest | Direct)
-        return scheduled or self.compression is not None or self.division is Division.UNDIVIDED
+        return scheduled or self.compression is not None
 
     @property
     def allows_sums(self) -> bool:

@@ -1,7 +1,6 @@
 """Averaging in small groups that change from round to round (Moshpit, arXiv 2103.03239).
 
-On a full grid, the mean is exact after one round per dimension. Random groups only converge to it:
-each round multiplies the expected variance by (groups - 1) / (members - 1).
+On a full grid, the mean is exact after one round per dimension.
 """
 
 from __future__ import annotations
@@ -13,8 +12,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from workflow.averaging.plans import AllReducePlan, Hop, exchange, nonempty_rounds, reverse_hops
-from workflow.types import Array
-from workflow.votes.placements import shuffled
 
 Line = tuple[int, ...]  # a member's group key: all its grid coordinates but one
 
@@ -73,36 +70,3 @@ def regroup(lines: Mapping[int, Line]) -> tuple[list[list[int]], dict[int, Line]
         for chunk, member in enumerate(group)
     }
     return [found[line] for line in sorted(found)], following
-
-
-# ---------------------------------------------------------------- random groups
-
-
-def random_groups(names: Sequence[str], count: int, *, key: str) -> list[list[str]]:
-    """Draw `count` groups from a public key. Their sizes differ by at most one."""
-    order = shuffled(names, key)
-    return [order[i::count] for i in range(count)]
-
-
-def mixing_matrix(names: Sequence[str], groups: Sequence[Sequence[str]]) -> Array:
-    """Return the row-stochastic (members, members) matrix of one averaging round."""
-    place = {name: i for i, name in enumerate(names)}
-    matrix = np.eye(len(names))
-    for group in groups:
-        cells = [place[name] for name in group]
-        matrix[np.ix_(cells, cells)] = 1 / len(cells)
-    return matrix
-
-
-def contraction(members: int, groups: int) -> float:
-    """Return the expected fraction of variance left after one round with equal groups.
-
-    This is the exact variance of a group mean under sampling without replacement.
-    """
-    return (groups - 1) / (members - 1) if members > 1 else 0.0
-
-
-def rounds_until(share: float, *, members: int, groups: int) -> int:
-    """Return the rounds needed to reduce the expected variance to the fraction `share`."""
-    left = contraction(members, groups)
-    return math.ceil(math.log(share) / math.log(left)) if left > 0 else 1

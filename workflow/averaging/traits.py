@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
 
-from workflow.averaging.strategies import Averaging
-from workflow.protocols import Compression, Rule
+from workflow.protocols import Rule
 
-TOLERANCES = frozenset({"max_byzantine", "liars", "trim"})  # see `declared_tolerances`
+TOLERANCES = ("max_byzantine", "trim")  # see `declared_tolerances`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,9 +65,7 @@ def _uses_gram(rule: object) -> bool:
 
 def declared_tolerances(rule: object) -> dict[str, int]:
     """Return the attributes in which a rule states how many Byzantine gradients it tolerates."""
-    # Users' rules may still call it `liars`, as the built-in rules of earlier releases did.
-    count = "max_byzantine" if hasattr(rule, "max_byzantine") else "liars"
-    return {name: getattr(rule, name) for name in (count, "trim") if hasattr(rule, name)}
+    return {name: getattr(rule, name) for name in TOLERANCES if hasattr(rule, name)}
 
 
 def tolerated_faults(rule: object) -> int | None:
@@ -77,35 +73,11 @@ def tolerated_faults(rule: object) -> int | None:
     return next(iter(declared_tolerances(rule).values()), None)
 
 
-@dataclass(frozen=True, kw_only=True)
-class ReducerSettings:
-    """The `reducer` section of a config, with its plug-ins built."""
-
-    rule: Rule
-    quorum: int
-    count: int
-    averaging: Averaging
-    compression: Compression | None
-
-
-@runtime_checkable
-class SelfDividingReducer(Protocol):
-    """A `reducer.use` class that applies `count`, `averaging` and `compression` by itself.
-
-    One reducer receives the whole gradients, and the others stand by. With compression, `reduce`
-    also receives the residuals as `memory`, by `Summand.key`, and updates them.
-    """
-
-    def for_run(self, settings: ReducerSettings) -> Any:
-        """Return the object whose `reduce` is called. This is a class method."""
-
-
 class Division(enum.Enum):
     """How several reducers share the work of a step."""
 
     ANY_CHUNK = enum.auto()  # they hold no state, so those that respond divide the gradients
     FIXED_CHUNKS = enum.auto()  # each calls a `reducer.use` class, always with the same chunk
-    UNDIVIDED = enum.auto()  # see `SelfDividingReducer`
 
 
 def reduces_by_column(reducer: object) -> bool:

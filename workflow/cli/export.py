@@ -97,15 +97,7 @@ def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None
     for line in describe_arrays(about):
         print(sanitise_text(line))
     if report.table:
-        table = {_reworded(key): row for key, row in report.table.items()}
-        print(format_table(table), *map(spelled, map(_reworded, report.notes)), sep="\n")
-
-
-def _reworded(text: str) -> str:
-    """The table's keys are released, so they keep older words."""
-    text = text.replace("normalised held-out loss", "held-out loss")
-    text = text.replace("held-out error, ", "error in the network's units, ")
-    return text.replace("held-out", "validation")
+        print(format_table(report.table), *map(spelled, report.notes), sep="\n")
 
 
 def describe_arrays(about: Mapping[str, Any]) -> Iterator[str]:

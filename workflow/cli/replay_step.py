@@ -61,11 +61,6 @@ def run(options: argparse.Namespace) -> int:
     until = min(s for s in past.digests if s >= step)  # a block's digest covers all its steps
     again = replay(folder, until, past, saved)
     built = plan(config)
-    optimizer = getattr(built.optimizer, "optimizer", built.optimizer)  # without any schedule
-    if again.digests.get(until) != past.digests[until] and getattr(optimizer, "fused", False):
-        # Earlier versions did not fuse Adam, or not with a schedule. Their configs do not say so.
-        unfused = replay(folder, until, past, saved, "learners.optimizer.fused=false")
-        again = unfused if unfused.digests.get(until) == past.digests[until] else again
     first = 0 if saved is None else saved.facts["step"]
     steps = range(first, until + 1)
     logged = [s for s in steps if s in past.digests]
@@ -107,13 +102,13 @@ def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None
 
 
 def replay(
-    folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None, *settings: str
+    folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None
 ) -> StepLog:
     """Recompute all steps up to and including `step`, and return their new log."""
     from workflow.driver.folder import describe_run, make_run_folder
     from workflow.driver.run import Run
 
-    overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false", *settings]
+    overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false"]
     config = read_run_config(folder)
     if config.source.contact is not None and config.source.stream.engine == "sst":
         overrides += recording_overrides(folder, config.source.secondary_streams)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, get_args
 
-from workflow.config.aliases import join
 from workflow.config.section import ConfigSection
+from workflow.config.yaml import join
+from workflow.migrations import names
 from workflow.plugins import suggest_name
 from workflow.utils.habits import habit_hint
 
@@ -22,7 +23,8 @@ def key_hint(
         value: Its value. The keys of an unknown section, such as `trainer`, get hints too.
         guess: Fall back on the similar keys of its own section.
     """
-    if hint := _elsewhere(root, location[-1]):
+    section = ".".join(part for part in location[:-1] if isinstance(part, str))
+    if hint := names.key_hint(section, location[-1]) or _elsewhere(root, location[-1]):
         return hint
     similar = suggest_name(location[-1], _known(root, location[:-1])) if guess else ""
     inner = map(habit_hint, value) if isinstance(value, Mapping) else ()

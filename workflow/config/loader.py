@@ -1,8 +1,7 @@
 """Load and validate the config of a run.
 
-Loading parses the YAML, translates old keys, applies overrides such as `learners.count=4`,
-resolves paths and validates the result. Plug-ins remain plain mappings until
-`workflow.driver.planning.plan` builds them.
+Loading parses the YAML, applies overrides such as `learners.count=4`, resolves paths and validates
+the result. Plug-ins remain plain mappings until `workflow.driver.planning.plan` builds them.
 """
 
 from __future__ import annotations
@@ -15,9 +14,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, model_validator
 
-from workflow.aliases import canonical_specs, other_spellings
 from workflow.config import filled_in
-from workflow.config.aliases import Spellings
 from workflow.config.examples import example_names
 from workflow.config.key_hints import key_hint
 from workflow.config.paths import path_fields, resolve_path
@@ -43,7 +40,8 @@ from workflow.config.yaml import (
     read_text,
 )
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SECONDS, explain, shorten, show
+from workflow.migrations.configs import current_config
+from workflow.plugins import explain, shorten, show
 from workflow.utils.commands import billow_command
 from workflow.utils.habits import form_hint
 
@@ -57,8 +55,6 @@ DATA_SUFFIXES = (".bp", ".bp4", ".bp5", ".h5", ".hdf5", ".nc", ".npy", ".npz", "
 
 class Config(ConfigSection):
     """The validated settings of one run."""
-
-    KEY = ""
 
     name: Name = Field(
         "run",
@@ -226,10 +222,11 @@ def read_config(path: Path, overrides: Sequence[str] = (), *, derived: bool = Fa
     values, lines = parse(read_text(path), str(path))
     if derived:
         values.pop(filled_in.KEY, None)
+    if path.name == "config.yaml":  # also a copy without its run folder
+        values = current_config(values)
     draft = _Draft(values, str(path), lines)
     if path.name == "config.yaml" and path.with_name("manifest.json").exists():  # a run folder
         draft.keep_paths()
-        _cap_timeouts(draft.values)
     return draft.finish(overrides, path.absolute().parent)
 
 
@@ -279,7 +276,7 @@ def _stored_values(config: Config, **options: Any) -> dict[str, Any]:
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
             field.set(str(Path(field.value).absolute()))
-    return dict(canonical_specs(values))
+    return values
 
 
 def parse(text: str, source: str) -> tuple[dict[str, Any], dict[str, int]]:
@@ -313,12 +310,11 @@ class _Draft:
 
     def __init__(self, values: Mapping[str, Any], source: str, lines: Mapping[str, int]) -> None:
         self._source = source
-        self._spellings = Spellings()
-        self._lines = {Spellings().translate_path(key): line for key, line in lines.items()}
+        self._lines = lines
         self._overridden: list[str] = []
         self._resolved: set[str] = set()
         try:
-            self.values: dict[str, Any] = self._spellings.translate(plain_copy(values))
+            self.values: dict[str, Any] = plain_copy(values)
             if filled_in.KEY in self.values:
                 filled_in.undo(self.values, self.values.pop(filled_in.KEY), Config)
         except ConfigError as e:
@@ -331,7 +327,7 @@ class _Draft:
     def finish(self, overrides: Sequence[str], folder: Path | None = None) -> Config:
         """Apply overrides, resolve paths (also against `folder`) and validate."""
         for given in overrides:
-            self._overridden.append(apply_override(self.values, given, spellings=self._spellings))
+            self._overridden.append(apply_override(self.values, given))
         problems = []
         for field in path_fields(self.values):
             try:
@@ -353,9 +349,9 @@ class _Draft:
     def _problem(self, error: Any) -> str:
         key = _key(error)
         if error["type"] == "extra_forbidden":
-            hint = key_hint(Config, error["loc"], value=error["input"])
+            hint = key_hint(Config, _location(error), value=error["input"])
             return self._located(key, f"unknown key.{hint}")
-        message = self._spellings.reword(shorten(explain(error), 400), key)
+        message = shorten(explain(error), 400)
         return self._located(key, message + form_hint(key))
 
     def _located(self, key: str, message: str) -> str:
@@ -363,20 +359,15 @@ class _Draft:
             return message
         overridden = any(f"{key}.".startswith(f"{other}.") for other in self._overridden)
         origin = "override " if overridden else describe_location(key, self._lines)
-        return f"{origin}{shorten(self._spellings.as_typed(key), 100)}: {message}"
-
-
-def _cap_timeouts(values: dict[str, Any]) -> None:
-    """Keep old run folders readable: earlier releases accepted infinite timeouts."""
-    for key, value in values.items():
-        if key in ("source", "stream", "transforms", "learners", "reducer"):
-            _cap_timeouts(value if isinstance(value, dict) else {})
-        elif str(key).endswith("_s") and isinstance(value, float):
-            values[key] = min(value, MAX_SECONDS)
+        return f"{origin}{shorten(key, 100)}: {message}"
 
 
 def _key(error: Any) -> str:
-    return ".".join(str(part) for part in error["loc"] if not _UNION_LABEL.fullmatch(str(part)))
+    return ".".join(map(str, _location(error)))
+
+
+def _location(error: Any) -> list[Any]:
+    return [part for part in error["loc"] if not _UNION_LABEL.fullmatch(str(part))]
 
 
 def _relevant(errors: Sequence[Any]) -> list[Any]:
@@ -390,29 +381,24 @@ def _relevant(errors: Sequence[Any]) -> list[Any]:
     return [error for key, error in chosen.items() if key not in parents]
 
 
-def apply_override(
-    values: dict[str, Any], given: str, *, spellings: Spellings | None = None
-) -> str:
-    """Apply one override in place, and return its dotted key in the current spelling.
+def apply_override(values: dict[str, Any], given: str) -> str:
+    """Apply one override in place, and return its dotted key.
 
     Args:
-        values: Config values with current keys.
+        values: Config values.
         given: `a.b.0.c=value` or `a.b[0].c=value`, where the value is YAML.
-        spellings: Records how the keys were typed, for error messages.
 
     Raises:
         ConfigError: The override is malformed, or its key cannot be set.
     """
     where = f"override {show(given)}"
     typed, equals, text = str(given).partition("=")
-    typed = re.sub(r"\[(\d+)\]", r".\1", typed.strip())
-    if not equals or not _KEY.fullmatch(typed):
+    key = re.sub(r"\[(\d+)\]", r".\1", typed.strip())
+    if not equals or not _KEY.fullmatch(key):
         raise ConfigError(f"{where}: expected key=value, such as learners.count=4.")
-    spellings = spellings or Spellings()
-    key = spellings.translate_path(typed)
     value, _ = load_yaml(text, where, key=key)
     try:
-        _assign(values, key.split("."), spellings.translate(value, key))
+        _assign(values, key.split("."), value)
     except ConfigError as e:
         raise ConfigError(f"{where}: {e}") from None
     return key
@@ -421,9 +407,6 @@ def apply_override(
 def _assign(parent: Any, keys: list[str], value: Any) -> None:
     index = _index(parent, keys[0])
     if len(keys) == 1:
-        if isinstance(parent, dict) and isinstance(parent.get("use"), str):
-            for spelling in other_spellings(parent["use"], keys[0]):
-                parent.pop(spelling, None)
         parent[index] = value
         return
     if isinstance(parent, dict) and parent.get(index) is None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from workflow.config.aliases import join
+from workflow.config.yaml import join
 from workflow.errors import ConfigError
 from workflow.plugins import expand_path
 from workflow.streams.files.engines import (

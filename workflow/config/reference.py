@@ -7,12 +7,11 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, get_origin
 
-from workflow.config.aliases import join
 from workflow.config.key_hints import section_in
 from workflow.config.loader import Config
 from workflow.config.paths import PATH_WORDS
 from workflow.config.section import ConfigSection
-from workflow.config.yaml import TEXT_KEYS
+from workflow.config.yaml import TEXT_KEYS, join
 
 COMMAND = "python -m workflow.config.reference > docs/config.md"
 
@@ -83,7 +82,7 @@ own modules must then be installed or on `PYTHONPATH`.
 
 Each key is shown with its default. A number that is out of range is refused, and `billow schema`
 has all bounds. A model may have 2³¹ parameters, and at most one per 8 bytes of the driver machine's
-memory. [Old spellings](upgrading.md#config-keys) of keys are still read.
+memory.
 """
 _EVIDENT_TYPES = ("boolean", "integer", "number", "string", "list", "mapping")
 

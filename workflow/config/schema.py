@@ -51,8 +51,6 @@ LEAST_RECENT = 10  # samples in a recent buffer of the default size
 class TransformsConfig(ConfigSection):
     """Actors that turn frames into samples in transit."""
 
-    KEY = "transforms"
-
     count: SmallCount = Field(
         2,
         description="Number of transform actors. For files whose outputs are one box of less "
@@ -103,8 +101,6 @@ class ValidationConfig(ConfigSection):
     They cover the whole simulated time, so the loss on each of them measures
     forgetting. The summary's `loss_first` and `loss_last` are validation losses.
     """
-
-    KEY = "validation"
 
     data: Annotated[list[Location | dict[str, Any]], BeforeValidator(_as_list)] = Field(
         [],
@@ -170,8 +166,6 @@ class ReplayRatioRange(ConfigSection):
     The sequence of batches then depends on timing; the journal records it as replay/pace.
     """
 
-    KEY = "replay.batches_per_sample"
-
     min: Rate = Field(description="Batches per sample while new samples are waiting.")
     max: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
 
@@ -184,8 +178,6 @@ class ReplayRatioRange(ConfigSection):
 
 class ReplayConfig(ConfigSection):
     """The replay buffer: one shard per micro-batch, each with recent samples and a reservoir."""
-
-    KEY = "replay"
 
     use: str = Field("learners.replay:Shard", description="Class that implements a replay shard.")
     micro_batches: SmallCount | None = Field(
@@ -301,7 +293,6 @@ class StagesConfig(ConfigSection):
 class LearnersConfig(ConfigSection):
     """The actors that compute gradients."""
 
-    KEY = "learners"
     ADAPTIVE: ClassVar[set[str]] = {"count", "checkpoint_every"}  # defaults that a run may adjust
 
     use: str = Field(
@@ -373,8 +364,6 @@ class LearnersConfig(ConfigSection):
 
 class FaultConfig(ConfigSection):
     """A signal sent to a process at a given training step, to test fault tolerance."""
-
-    KEY = "faults"
 
     at_step: StepsOrZero = Field(description="Training step at which the signal is sent.")
     actor: Name = Field(
@@ -471,8 +460,6 @@ class LimitsConfig(ConfigSection):
 
 class ReducerConfig(ConfigSection):
     """How the learners' gradients are aggregated into one update."""
-
-    KEY = "reducer"
 
     use: str | None = Field(
         None, description="Class that implements a reducer. By default chosen from the other keys."

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import unicodedata
-from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -15,10 +14,8 @@ from pydantic import (
     Field,
     ValidationInfo,
     field_validator,
-    model_validator,
 )
 
-from workflow.config.aliases import add_to_schema, translate_section
 from workflow.plugins import (
     MAX_COUNT,
     MAX_REPEATS,
@@ -73,29 +70,10 @@ Location = Annotated[str, Field(min_length=1)]
 Kind = Literal["transform", "partner", "shard", "learner", "reducer"]  # of an actor
 
 
-def _add_aliases(schema: dict[str, Any], section: type[Any]) -> None:
-    if section.KEY is not None:
-        add_to_schema(schema, section.KEY)
-
-
 class ConfigSection(BaseModel):
     """An immutable group of config keys."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, json_schema_extra=_add_aliases)
-
-    KEY: ClassVar[str | None] = None  # the section's path, if it has keys with an old spelling
-
-    @model_validator(mode="before")
-    @classmethod
-    def _translate(cls, values: Any) -> Any:
-        if cls.KEY is None or not isinstance(values, Mapping):
-            return values
-        return translate_section(cls.KEY, values)
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        if update and self.KEY is not None:
-            update = translate_section(self.KEY, update)
-        return super().model_copy(update=update, deep=deep)
+    model_config = ConfigDict(extra="forbid", frozen=True)
 
     @field_validator("*", mode="before")
     @classmethod

@@ -47,8 +47,6 @@ QUEUE_KEYS = ("on_full", "queue", "max_stall_s", "max_end_stall_s", "on_no_reade
 class StreamConfig(ConfigSection):
     """How frames are transported from the simulation."""
 
-    KEY = "source.stream"
-
     engine: Engine = Field(
         "sst",
         description="Transport or file format; inferred from the path of a `contact`. `zarr` is "
@@ -194,8 +192,6 @@ def _infer_engine(contact: str, follow: Any) -> str:
 
 class SourceConfig(ConfigSection):
     """Where frames come from: a producer that the run starts, or an external stream."""
-
-    KEY = "source"
 
     name: Name = Field("simulation", description="Name of the stream in the journal and ledger.")
     producer: PlugIn | None = Field(

@@ -20,7 +20,6 @@ import numpy as np
 import yaml
 from pydantic import BaseModel
 
-from workflow.config.aliases import join
 from workflow.config.objects import advice_for, as_use, is_code, plugin_values
 from workflow.errors import ConfigError
 from workflow.plugins import NUMBER, parse_number, shorten, show
@@ -135,6 +134,11 @@ def _checked_key(key: Any) -> Any:
     if not isinstance(key, str | int | float) or len(str(key)) > MAX_KEY_LENGTH:
         raise ConfigError(f"a key must be a name of at most {MAX_KEY_LENGTH} characters.")
     return key
+
+
+def join(section: str, key: object) -> str:
+    """Return the dotted path of a key in a section."""
+    return f"{section}.{key}" if section else str(key)
 
 
 def read_text(path: Path) -> str:

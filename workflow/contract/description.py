@@ -10,17 +10,10 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 from workflow.errors import CheckpointError
+from workflow.migrations.contracts import current_contract
 from workflow.types import Dimension
 
 KEY, VERSION = "contract", 4
-ADDED = {  # since version 1
-    "ranges": {},
-    "edge_length": 0.0,
-    "logarithmic": [],
-    "region": [],
-    "fixed_spacing": False,
-    "date": "",
-}
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
 Region = tuple[tuple[float, float], ...]
@@ -69,20 +62,20 @@ class DataContract:
         arrays: Those of a sample, for one model step.
         components: Those that the arrays are made from, by path.
         dimensions: Of each field among them, by record.
-        fixed_spacing: Whether the model is known to hold only for their spacing. From version 4.
-        date: From which times count, if they are dates. From version 4.
+        fixed_spacing: Whether the model is known to hold only for their spacing.
+        date: From which times count, if they are dates.
         directions: Of all the source's detectors.
         frequencies: Of their spectra [rad/s].
         interval: Between outputs: the exposure of a spectrum, or the spacing of a history.
         step: Between the outputs that time windows are made from.
         stride: How many of those intervals the model advances.
         parameters: Names of the simulation's parameters.
-        ranges: Their lowest and highest values in the training data. Version 1 lacks them.
-        logarithmic: Those that were drawn on a logarithmic scale. From version 3.
+        ranges: Their lowest and highest values in the training data.
+        logarithmic: Those that were drawn on a logarithmic scale.
         varying: The parameters and given fields that change during a simulation.
-        edge_length: The mean of the first mesh. Version 1 lacks it.
+        edge_length: The mean of the first mesh.
         region: The lowest and highest position along each axis, over all meshes. It is empty if
-            the model sees only differences of positions. From version 3.
+            the model sees only differences of positions.
         masked: Whether any cell was invalid.
         fill_values: The values that marked invalid cells, in SI units.
     """
@@ -141,19 +134,8 @@ class DataContract:
         return tuple(found)
 
     def to_stored(self) -> dict[str, Any]:
-        """Return the entry of a checkpoint's metadata."""
+        """Return the entry of a checkpoint's metadata or an export's header."""
         return {KEY: {"version": VERSION, **_plain(vars(self))}}
-
-    def to_header(self) -> dict[str, Any]:
-        """Return the entries of an export's header, with the keys of earlier releases."""
-        grid = next(iter(self.dimensions.values()), ())
-        source = self.history_facts() | {
-            "components": {path: quantity.unit for path, quantity in self.components.items()},
-            "spacing_m": {axis.axis: axis.spacing for axis in grid if axis.spacing},
-        }
-        has_fields = self.dimensions or self.step
-        earlier = {"period": _plain(self.step), "source": source if has_fields else None}
-        return self.to_stored() | earlier
 
     def history_facts(self) -> dict[str, Any]:
         """Return, as JSON values, what time windows learn from the course of a simulation."""
@@ -162,50 +144,41 @@ class DataContract:
 
     @classmethod
     def from_stored(cls, facts: Mapping[str, Any]) -> DataContract:
-        """Read a checkpoint's metadata or an export's header, of any release.
+        """Read a checkpoint's metadata or an export's header.
 
         Raises:
             CheckpointError: It is damaged, or of a later release.
         """
         try:
-            if KEY not in facts:
-                return _of_earlier_release(facts.get("period"), **facts.get("source") or {})
-            if facts[KEY]["version"] > VERSION:
+            stored = current_contract(facts)
+            if stored.pop("version") > VERSION:
                 raise CheckpointError("The description of the model's data needs a newer Billow.")
-            stored = ADDED | facts[KEY]
-            values = {name: _frozen(stored[name]) for name in vars(cls())}
-            return replace(
-                cls(**values),
-                arrays={
-                    name: ArrayMeaning(tuple(Channel(**c) for c in a["channels"]), a["direction"])
-                    for name, a in values["arrays"].items()
-                },
-                components={path: Quantity(**own) for path, own in values["components"].items()},
-                dimensions={
-                    record: tuple(Dimension(**axis) for axis in axes)
-                    for record, axes in values["dimensions"].items()
-                },
-            )
+            return cls.from_values(stored)
         except (AttributeError, KeyError, TypeError) as e:
             raise CheckpointError(f"The description of the model's data is damaged: {e!r}.") from e
+
+    @classmethod
+    def from_values(cls, stored: Mapping[str, Any]) -> DataContract:
+        """Return the contract with these JSON values. The others are unknown."""
+        values = vars(cls()) | _frozen(stored)
+        return replace(
+            cls(**values),
+            arrays={
+                name: ArrayMeaning(tuple(Channel(**c) for c in a["channels"]), a["direction"])
+                for name, a in values["arrays"].items()
+            },
+            components={path: Quantity(**own) for path, own in values["components"].items()},
+            dimensions={
+                record: tuple(Dimension(**axis) for axis in axes)
+                for record, axes in values["dimensions"].items()
+            },
+        )
 
 
 def _union(first: Region, second: Region) -> Region:
     if len(first) != len(second):
         return first or second
     return tuple((min(a + b), max(a + b)) for a, b in zip(first, second, strict=True))
-
-
-def _of_earlier_release(period: Any, **source: Any) -> DataContract:
-    units = source.pop("components", {})
-    spacing = source.pop("spacing_m", {})
-    grid = tuple(Dimension(axis, spacing=size) for axis, size in spacing.items())
-    return DataContract(
-        components={path: Quantity(unit) for path, unit in units.items()},
-        dimensions={path.partition("/")[0]: grid for path in units if grid},
-        step=_frozen(period),
-        **_frozen(source),
-    )
 
 
 def _plain(value: Any) -> Any:

@@ -118,10 +118,9 @@ class BaseRun(ABC):
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
             frames=step.history if (step := autoregressive_stage(plan.chain)) else 0,
-            converts=plan.behaviour.scores_on_own_scale,
+            converts=plan.scores_on_own_scale,
             batch_size=replay.batch_size,
             cut=plan.cut,
-            preselected=plan.behaviour.holds_out_only_kept,
             cuts_domain=plan.cuts_domain,
         )
         self._fixed_set: FixedSet | None = None
@@ -327,7 +326,6 @@ class BaseRun(ABC):
             driver,
             pacing=make_pacing(config, inline=self.inline),
             normaliser=plan.normaliser,
-            steady=plan.behaviour.steady_means,
             start=actors.shard,
             prepare=config.replay.prefetch,
             last_step=self._last_drawn_step(),

@@ -14,7 +14,6 @@ from typing import Any
 
 from learners.replay import Shard
 from workflow import plugins
-from workflow.averaging.traits import Division, ReducerSettings
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import secondary_reader
@@ -164,11 +163,7 @@ class ActorFactory:
             arguments["ragged"] = True
         if self._plan.sampler is not None:
             arguments["sampler"] = self._plan.sampler
-        rules = {
-            "grows": replay.recent is None,
-            "fair": self._plan.behaviour.fair_replay,
-            "meshes": chains.has_mesh(self._plan.chain),
-        }
+        rules = {"grows": replay.recent is None, "meshes": chains.has_mesh(self._plan.chain)}
         return arguments | {name: rules[name] for name in rules if _shard_takes(replay.use, name)}
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
@@ -189,16 +184,7 @@ class ActorFactory:
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         plan = self._plan
         use = plan.reducer if self._config.reducer.use else None
-        arguments: dict[str, Any] = {"rule": plan.rule, "quorum": plan.configured_quorum}
-        if plan.division is Division.UNDIVIDED:
-            use = plan.reducer.for_run
-            settings = ReducerSettings(
-                **arguments,
-                count=self._config.reducer.count,
-                averaging=plan.averaging,
-                compression=plan.compression,
-            )
-            arguments = {"settings": settings}
+        arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
         return self._worker(name, "reducer", use, arguments, plan.reducer_attacks)
 
     def _worker(

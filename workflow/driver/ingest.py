@@ -66,7 +66,7 @@ def build_ingest(
         silence_s=config.source.stream.idle_timeout_s,
         shards=actors.groups,
         held_out_every=0 if config.validation.data else config.validation.every,
-        held_out_windows=config.validation.windows if plan.behaviour.holds_out_only_kept else None,
+        held_out_windows=config.validation.windows,
         open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),
@@ -79,7 +79,7 @@ def build_ingest(
         assumptions=AssumptionCheck(plan.assumptions, ordered.windows) if ordered else None,
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config, inline=inline),
-        choice=BoxChoice.of(config, plan.chain, skips_empty=plan.behaviour.skips_empty_boxes),
+        choice=BoxChoice.of(config, plan.chain),
     )
 
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from workflow.aliases.stored_text import keep_stored_text
 from workflow.config.loader import Config, load_config, read_run_config
 from workflow.config.member_hosting import actors_compute
 from workflow.driver.checkpoints import continuation, curriculum
@@ -32,6 +31,7 @@ from workflow.driver.source.live_streams import LiveStreams
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
 from workflow.loggers.processes import Loggers, check_loggers
+from workflow.migrations.stored_text import keep_stored_text
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.runtime.ray_private import fork_server
 from workflow.state.checkpoint import list_checkpoints
@@ -109,7 +109,7 @@ def launch(
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
     known = set(list_checkpoints(saved.home)) if saved else set()
     as_trained = layout_overrides(saved.facts) if saved else []
-    with _planned(config, *overrides, *as_trained, inline=inline, saved=saved) as built:
+    with _planned(config, *as_trained, *overrides, inline=inline, saved=saved) as built:
         place = None if out is None else Path(out).expanduser()
         if saved is None:
             folder = make_run_folder(place, built.config.name)

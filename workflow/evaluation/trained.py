@@ -12,7 +12,6 @@ from typing import Any, Protocol
 from workflow import plugins
 from workflow.abilities.model_abilities import network_seed
 from workflow.abilities.transform_abilities import augments, supports
-from workflow.aliases.stored_text import keep_stored_text
 from workflow.config.loader import Config, read_run_config
 from workflow.contract import DataContract
 from workflow.contract.extremes import Extremes
@@ -22,6 +21,7 @@ from workflow.driver.planning.pretrained import with_fields
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import replay_samples, trained_frames
 from workflow.ingest.local.unseen_data import source_config
+from workflow.migrations.stored_text import keep_stored_text
 from workflow.process.control_groups import usable_cores
 from workflow.protocols import Transform
 from workflow.scoring.fingerprints import overlap_warning
@@ -37,7 +37,6 @@ from workflow.state.checkpoint import (
 from workflow.state.plugin_code import changed_code
 from workflow.state.source_facts import (
     layout_overrides,
-    resume_arrays,
     source_facts,
     stored_extremes,
 )
@@ -105,7 +104,7 @@ class TrainedRun:
 
     def extremes(self) -> Extremes:
         """Return the lowest and highest value of each field component in training."""
-        return stored_extremes(resume_arrays(self.validated))
+        return stored_extremes(self.validated)
 
     def replay_samples(self) -> list[Sample]:
         """Return training samples for the baselines."""

@@ -6,7 +6,7 @@ import sys
 from functools import partial
 from typing import Any
 
-from workflow.driver.checkpoints.resume import RULES
+from workflow.driver.planning.earlier_choices import OWN_SCALE
 from workflow.evaluation.checkpoint_samples import held_out_windows
 from workflow.evaluation.trained import TrainedRun
 from workflow.ingest import chain as chains
@@ -22,7 +22,7 @@ def validation_losses(trained: TrainedRun, surrogate: Any) -> WindowLosses | Non
         normaliser=surrogate.normaliser,
         model=surrogate.model,
         history=time_windows.history if time_windows else 0,
-        converts=RULES in read_metadata(trained.checkpoint)["kept"],
+        converts=read_metadata(trained.checkpoint)["kept"].get(OWN_SCALE, True),
         batch_size=trained.config.replay.batch_size,
     )
     if not len(windows):

@@ -49,9 +49,7 @@ class BoxChoice:
     needed: frozenset[str] = frozenset()
 
     @classmethod
-    def of(
-        cls, config: Config, chain: Sequence[Transform], *, skips_empty: bool = True
-    ) -> BoxChoice | None:
+    def of(cls, config: Config, chain: Sequence[Transform]) -> BoxChoice | None:
         """Return the choice of a run, or None if it reads all boxes."""
         transforms = config.transforms
         if transforms.boxes_per_actor is None:
@@ -66,7 +64,7 @@ class BoxChoice:
         is_shared = isinstance(build_assignment(transforms.assignment), Broadcast)
         is_divided = config.source.ensemble is None and not is_shared
         keeps_values = any(map(static_records, chain)) or bool(parameter_names(chain))
-        records = chains.required_records(chain) if skips_empty else ()
+        records = chains.required_records(chain)
         return cls(
             per_reader=transforms.boxes_per_actor,
             readers=transforms.count if is_divided else 1,

@@ -18,7 +18,7 @@ from workflow.monitor import svg
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.problems import list_problems
-from workflow.monitor.run_data import EventTable, RunData
+from workflow.monitor.run_data import RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
@@ -114,23 +114,6 @@ def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
     if broken:
         sentences.append(f"{broken} lines of its journal could not be read.")
     return " ".join(sentences)
-
-
-def render_curves(run: RunData) -> Iterator[str]:
-    """Yield charts of the losses and of stream progress."""
-    return _curves(read_overview(run.folder).overview)
-
-
-def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
-    """Yield the field energy chart and the latest image of each kind."""
-    overview = RunOverview()
-    for name in tables.keys() & {"physics/fields", "physics/picture", "learner/picture"}:
-        columns = {column: values.tolist() for column, values in tables[name].columns.items()}
-        for values in zip(*columns.values(), strict=True):
-            row = dict(zip(columns, values, strict=True))
-            terms = {c.removeprefix("terms/"): row[c] for c in row if c.startswith("terms/")}
-            overview.take({**row, "event": name, "terms": terms})
-    return _physics(overview)
 
 
 def _curves(overview: RunOverview) -> Iterator[str]:

@@ -27,8 +27,8 @@ from typing import Any
 import numpy as np
 import yaml
 
-from workflow.aliases.saved_config import read_saved
 from workflow.errors import DataError
+from workflow.migrations.configs import current_config
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
 from workflow.scoring.rollout_verdict import RolloutVerdict
@@ -459,4 +459,4 @@ def _config(folder: Path) -> dict[str, Any]:
     except (OSError, ValueError, yaml.YAMLError) as e:
         log.warning("%s: cannot be read: %s", folder / "config.yaml", e)
         return {}
-    return read_saved(config) if isinstance(config, dict) else {}
+    return current_config(config) if isinstance(config, dict) else {}

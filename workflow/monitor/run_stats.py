@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
@@ -12,6 +11,7 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
 
+from workflow.migrations.journals import warning_kind
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
@@ -36,7 +36,6 @@ METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
 HELD_OUT_LOSS = "validation loss"
-OLD_LOSS = re.compile(r"(?:[Tt]he |Attempt \d+ of )?(\S+)(?: \d+)? (?:was lost|failed\b[^:]*): ")
 WARNING = "log/warning"  # the event
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
@@ -139,8 +138,7 @@ class WarningList:
             first.similar += text != first.text  # a resumed run repeats its warnings
         elif len(self.kinds) < MAX_KINDS:
             self.kinds[kind] = RunWarning(event["t"], sanitise(event.get("process"), 40), text)
-            old = OLD_LOSS.match(text)  # older journals have no kinds
-            self.kinds[kind].kind = sanitise(event.get("kind", f"lost {old[1]}" if old else ""))
+            self.kinds[kind].kind = sanitise(event.get("kind", warning_kind(text)))
 
     def lines(self) -> list[str]:
         return [warning.words() for warning in self.kinds.values()]

@@ -11,10 +11,10 @@ from functools import lru_cache
 from pathlib import Path
 
 from workflow.config import filled_in
-from workflow.config.aliases import join, with_current_keys
 from workflow.config.schema import LearnersConfig
-from workflow.config.yaml import load_yaml, read_text
+from workflow.config.yaml import join, load_yaml, read_text
 from workflow.errors import ConfigError
+from workflow.migrations.configs import current_config
 from workflow.monitor.run_stats import numbers
 from workflow.utils.credentials import hide_credentials
 from workflow.utils.saved_objects import USE
@@ -74,7 +74,7 @@ def _parse(text: str) -> tuple[tuple[str, str], ...]:
     if not isinstance(values, dict):
         raise ConfigError("config.yaml has no keys.")
     values.pop(filled_in.KEY, None)
-    return tuple(_flatten(hide_credentials(with_current_keys(values)), ""))
+    return tuple(_flatten(hide_credentials(current_config(values)), ""))
 
 
 def _flatten(value: object, path: str) -> Iterator[tuple[str, str]]:

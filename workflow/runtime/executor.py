@@ -14,7 +14,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import InitVar, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from workflow.arrays.stored import LocalSource, Source
@@ -62,13 +62,9 @@ class ActorFuture:
 
     node: ActorHandle
     method: str
-    reference: Any = field(default=None, repr=False)
+    reference: Any = field(repr=False)
     payloads: tuple[Any, ...] = field(repr=False)
     made_at: float = field(default_factory=lambda: time.monotonic())  # [s]
-    receipt: InitVar[Any] = None  # the released name of `reference`
-
-    def __post_init__(self, receipt: Any) -> None:
-        self.reference = receipt if self.reference is None else self.reference
 
 
 @dataclass(frozen=True)

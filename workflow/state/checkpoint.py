@@ -41,6 +41,9 @@ from safetensors.numpy import load_file
 
 from workflow.arrays.stored import Source, is_stored
 from workflow.errors import CheckpointError
+from workflow.migrations.frames import current_index
+from workflow.migrations.metadata import current_metadata
+from workflow.migrations.resume_state import upgrade_resume_state
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
 from workflow.types import Array
@@ -51,18 +54,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
-# 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger;
-# 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups;
-# 5 adds stored frames; 6 adds averaged weights, the best step, and samples that are float64, have
-# invalid cells or hold several steps; 7 adds incomplete checkpoints and the source's description;
-# 8 packs the frames of each replay shard into a few files; 9 adds the data's contract, the
-# self-check, digests of the user's code, and the run's rules; 10 adds the schedule's position and
-# the parameters that were frozen or unfrozen, and admits optimizer state that is nested or not
-# finite, and replay files by node; 11 has the moments of the last batch, with the running ones in
-# the resume state, and adds the length of an `auto` schedule and the simulations' spans of time;
-# 12 adds the descriptors of samples; 13 adds frames that were not saved, the rims of patches, whole
-# held-out outputs and the scores of new ones. See also `workflow.driver.checkpoints.upgrade`.
-FORMAT = 13
+# Earlier formats are in `workflow.migrations` and docs/development/formats.md.
+FORMAT = 14
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 WORSENED = "worsened"  # key of checkpoint.json: its loss is well above the initial one
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
@@ -362,7 +355,10 @@ def read_resume_state(path: Path) -> ResumeState:
     if f"{RESUME}.json" not in facts["files"]:
         raise _corrupt_error(path, "it has only weights and no state to resume from")
     plain = json.loads(_checked(path, f"{RESUME}.json", facts).read_text())
-    return ResumeState(arrays=_resume_arrays(path, facts), plain=plain)
+    arrays = _resume_arrays(path, facts)
+    read_moments = partial(_arrays, path, MOMENTS, facts)
+    upgrade_resume_state(facts.get("format", 1), arrays, plain, read_moments)
+    return ResumeState(arrays=arrays, plain=plain)
 
 
 def _resume_arrays(path: Path, facts: Mapping[str, Any]) -> dict[str, Array]:
@@ -388,21 +384,21 @@ def frame_locations(path: Path, facts: Mapping[str, Any]) -> dict[str, frame_fil
 
 
 def _from_index(
-    path: Path, facts: Mapping[str, Any], read: Callable[[Any, frame_files.Files], dict[str, T]]
+    path: Path, facts: Mapping[str, Any], read: Callable[[Any], dict[str, T]]
 ) -> dict[str, T]:
-    """Apply `read` to the index of frames and the file list, or return {} if there is no index."""
+    """Apply `read` to the index of frames, or return {} if there is no index."""
     if frame_files.INDEX not in facts["files"]:
         return {}
     index = _checked(path, frame_files.INDEX, facts)
     try:
-        return read(json.loads(index.read_text()), facts["files"])
+        return read(current_index(json.loads(index.read_text()), facts["files"]))
     except (KeyError, TypeError, ValueError) as e:
         raise _corrupt_error(path, f"{frame_files.INDEX}: {e!r}") from e
 
 
 def resume_base(path: Path) -> Path | None:
     """Return the newest complete checkpoint before an incomplete one, if an intact one is left."""
-    step = read_metadata(path)["step"]
+    step = _stored_metadata(path)["step"]
     for other in filter(_is_complete, reversed(_written(path.parent))):
         with suppress(CheckpointError):
             if _step(other) < step:
@@ -413,11 +409,18 @@ def resume_base(path: Path) -> Path | None:
 
 def read_samples(path: Path) -> dict[str, Array]:
     """Return the resume arrays of a checkpoint or, if it has none, those of its `resume_base`."""
-    facts = read_metadata(path)
+    facts = _stored_metadata(path)
     if f"{RESUME}.safetensors" in facts["files"]:
         return _resume_arrays(path, facts)
     base = resume_base(path)
     return {} if base is None else read_samples(base)
+
+
+def read_time_windows(path: Path) -> Mapping[str, Any]:
+    """Return the "about" of a checkpoint's time windows, or {} if only its weights are intact."""
+    with suppress(CheckpointError, KeyError):
+        return dict(decode_json(read_samples(path)["windows/about"]))
+    return {}
 
 
 def list_checkpoints(place: Path) -> list[Path]:
@@ -518,7 +521,7 @@ def _report_divergence(place: Path, usable: Sequence[Path]) -> None:
 
 def verify_checkpoint(path: Path, *, frames: bool = True) -> None:
     """Raise CheckpointError if a file of a checkpoint, or with `frames` a frame, is damaged."""
-    facts = read_metadata(path)
+    facts = _stored_metadata(path)
     for name in facts["files"]:
         if not name.startswith(f"{frame_files.FOLDER}/"):  # listed up to format 7
             _checked(path, name, facts)
@@ -612,7 +615,7 @@ def _is_good(path: Path) -> bool:
 
 def _facts_if_readable(path: Path) -> dict[str, Any]:
     with suppress(CheckpointError):
-        return read_metadata(path)
+        return _stored_metadata(path)
     return {}
 
 
@@ -711,7 +714,11 @@ def _on_disk(*paths: Path) -> None:
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """Return the content of checkpoint.json; raise CheckpointError if it is damaged."""
+    """Return checkpoint.json in the present format; raise CheckpointError if it is damaged."""
+    return current_metadata(_stored_metadata(path), partial(read_time_windows, path))
+
+
+def _stored_metadata(path: Path) -> dict[str, Any]:
     try:
         facts = json.loads((path / FACTS).read_text())
     except (OSError, ValueError, RecursionError) as e:

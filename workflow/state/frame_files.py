@@ -1,8 +1,7 @@
 """The stored frames of a checkpoint: files of raw little-endian values, and their index.
 
 A file holds the pieces that one replay shard wrote for one checkpoint. Each piece has its own
-CRC-32, so damage costs only the pieces that it touches. Up to format 7, a file holds one piece and
-is named after it. See `frame_writer` for the choice of files.
+CRC-32, so damage costs only the pieces that it touches. See `frame_writer` for the choice of files.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Location(NamedTuple):
         offset: Its first byte in that file.
         size: Its length in bytes.
         crc: The CRC-32 of these bytes.
-        shard: The replay shard on whose node it is stored, or None up to format 7.
+        shard: The replay shard on whose node it is stored, if that is known.
     """
 
     file_id: str
@@ -177,21 +176,17 @@ def make_index(arrays: Mapping[str, Any], locations: Mapping[str, Location]) -> 
     }
 
 
-def read_locations(index: Mapping[str, Any], files: Files) -> dict[str, Location]:
-    """Return the locations of an index by piece ID. `files` is the checkpoint's file list.
+def read_locations(index: Mapping[str, Any]) -> dict[str, Location]:
+    """Return the locations of an index by piece ID.
 
     Raises:
         KeyError, TypeError, ValueError: The index is invalid.
     """
     locations = {}
     for name in index["pieces"]:
-        if "locations" in index:
-            if index["locations"][name] is None:  # it was not saved
-                continue
-            location = Location(*index["locations"][name])
-        else:
-            size, crc = files[file_of(name)]
-            location = Location(name, 0, size, crc, None)
+        if index["locations"][name] is None:  # it was not saved
+            continue
+        location = Location(*index["locations"][name])
         numbers = location.offset, location.size, location.shard or 0
         counts = all(isinstance(number, int) and number >= 0 for number in numbers)
         if not (counts and re.fullmatch("[0-9a-f]+", location.file_id)):
@@ -200,13 +195,13 @@ def read_locations(index: Mapping[str, Any], files: Files) -> dict[str, Location
     return locations
 
 
-def read_frames(checkpoint: Path, index: Mapping[str, Any], files: Files) -> dict[str, Array]:
+def read_frames(checkpoint: Path, index: Mapping[str, Any]) -> dict[str, Array]:
     """Return the arrays of an index, whose files are read on demand.
 
     Raises:
         KeyError, TypeError, ValueError: The index is invalid.
     """
-    checkpoint, locations = checkpoint.absolute(), read_locations(index, files)
+    checkpoint, locations = checkpoint.absolute(), read_locations(index)
 
     @cache
     def piece(name: str, dtype: np.dtype[Any]) -> Piece:

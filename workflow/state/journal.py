@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from types import TracebackType
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 import orjson
@@ -375,16 +375,6 @@ def _is_of(event: Event | None, resume: Event) -> bool:
         return False
     step, until = number(event.get("step")), number(resume.get("step"))
     return step is not None and until is not None and step < until
-
-
-def file_contains(file: BinaryIO, text: bytes) -> bool:
-    """Return whether `text` occurs in the rest of a file."""
-    end = b""
-    while block := file.read(1 << 20):
-        if text in end + block:
-            return True
-        end = block[-len(text) :]
-    return False
 
 
 def _is_ahead(event: Event | None, resume: Event) -> bool:

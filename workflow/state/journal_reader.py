@@ -7,7 +7,6 @@ They tolerate damage: a truncated last line is ignored, and corrupt lines are sk
 from __future__ import annotations
 
 import heapq
-import itertools
 import logging
 import math
 import os
@@ -320,14 +319,6 @@ def require_journal_files(folder: Path) -> list[Path]:
             "Use the folder that `billow run` printed."
         )
     return files
-
-
-def iter_events(folder: Path) -> Iterator[Event]:
-    """Iterate over all events of a run in time order, in bounded memory."""
-    each = [
-        itertools.chain.from_iterable(EventBatches(file)) for file in require_journal_files(folder)
-    ]
-    return heapq.merge(*each, key=itemgetter("t"))
 
 
 def _decoded(lines: Sequence[bytes]) -> Sequence[Event | None]:

@@ -50,7 +50,7 @@ from workflow.types import Array, Key
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
 PASSED_OVER = "its queue dropped it, or no reader was there"
 
-COLUMNS = 7  # of an older checkpoint's rows: stream, iteration, box, flags, drawn, replayed, ends
+COLUMNS = 7  # of an entry that is not packed: stream, iteration, box, flags, drawn, replayed, ends
 LEAST_IN_USE = 2048  # see `Ledger`
 
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
@@ -380,15 +380,13 @@ def restore_ledger(
         streams = decode_json(state["streams"])
         ends = decode_json(state["ends"])
         fates = [tuple((BoxOutcome(fate), by, why) for fate, by, why in end) for end in ends]
-        left_out: set[Key] = set()
-        if "draws" in state:  # since checkpoint format 3
-            ledger.entries.load_packed(state, streams, fates)
-            rows = ledger.entries.packed().rows(
-                lambda group: not accepts_all(streams[group.stream], group.first, group.last)
-            )
-            keys = (Key(streams[stream], iteration, box) for stream, iteration, box, _ in rows)
-            left_out = {key for key in keys if not until(key)}
-            ledger.entries.remove(left_out)
+        ledger.entries.load_packed(state, streams, fates)
+        rows = ledger.entries.packed().rows(
+            lambda group: not accepts_all(streams[group.stream], group.first, group.last)
+        )
+        keys = (Key(streams[stream], iteration, box) for stream, iteration, box, _ in rows)
+        left_out = {key for key in keys if not until(key)}
+        ledger.entries.remove(left_out)
         for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
             if until(key := Key(streams[stream], iteration, box)):
                 ledger.enter(key, entry_of(flags, fates[end], drawn, replayed))

@@ -24,6 +24,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from workflow.errors import ConfigError
+from workflow.migrations.names import current_path
 from workflow.utils.files import replacing
 
 log = logging.getLogger(__name__)
@@ -226,6 +227,7 @@ class _Unpickler(pickle.Unpickler):
     """Makes new classes. cloudpickle would overwrite the methods of the notebook's own."""
 
     def find_class(self, module: str, name: str) -> Any:
+        module, _, name = current_path(f"{module}:{name}").partition(":")
         found: Callable[..., Any] = super().find_class(module, name)
         if name != "_make_skeleton_class":
             return found

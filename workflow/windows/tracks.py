@@ -15,6 +15,7 @@ import numpy as np
 from workflow.arrays import stored
 from workflow.contract import DataContract
 from workflow.errors import CheckpointError, ConfigError
+from workflow.migrations.time_windows import current_time_windows
 from workflow.types import Array, DropKind, Dropped, FieldSummary, Frame, Member
 from workflow.windows.division import (
     MIN_FILL,
@@ -531,31 +532,28 @@ class TimeWindows:
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state; raise CheckpointError if it is corrupt or of a later format."""
-        if not state and not self.history:  # earlier releases kept none for such a chain
+        if not state and not self.history:
             return
         try:
             about = json.loads(np.asarray(state["about"]).tobytes())
             if about["format"] not in range(1, FORMAT + 1):
                 raise ValueError(f"format {about['format']} needs a later version of Billow")
+            about, state = current_time_windows(about, state)
             self._stream = about["stream"]
             inferred = about["inferred"]
             known = inferred["period"] and Instant(*inferred["period"])
             self.step = replace(self.step, known=known, confirmed=bool(inferred["confirmed"]))
-            self.description = replace(
-                DataContract.from_stored(about), components={}, dimensions={}
-            )
-            self.growth = GrowthMonitor(about.get("growth", ()))
-            self._ranges = about.get("ranges", {})
-            self._delivered = about.get("delivered", True)
+            self.description = DataContract.from_values(about["source"])
+            self.growth = GrowthMonitor(about["growth"])
+            self._ranges = about["ranges"]
+            self._delivered = about["delivered"]
             self._kept = {
                 (member, box, record): GivenField._make([*facts, state[f"given/{i}"]])
-                for i, ((member, box, record), facts) in enumerate(about.get("given", ()))
+                for i, ((member, box, record), facts) in enumerate(about["given"])
             }
-            read = _read_track if about["format"] > 1 else _read_track_of_format_1
             self._tracks = {
-                (member, box): read(track, state, f"data/{i}")
+                (member, box): _read_track(track, state, f"data/{i}")
                 for i, ((member, box), track) in enumerate(about["tracks"])
-                if about["format"] > 1 or member < 0  # format 1 lacks the members' times
             }
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(f"The checkpoint's time windows cannot be read: {e!r}.") from e
@@ -570,15 +568,6 @@ def _read_track(track: Any, state: Mapping[str, Array], name: str) -> tuple[Outp
         facts = Instant(*at), corner, held_out, number, parameters, interval and Instant(*interval)
         outputs.append(Output(*facts, values, tuple(extras)))
     return tuple(outputs)
-
-
-def _read_track_of_format_1(
-    track: Any, state: Mapping[str, Array], name: str
-) -> tuple[Output, ...]:
-    return tuple(
-        Output(Instant(*at), corner, held_out, -1, {}, None, values)
-        for (at, corner, held_out), values in zip(track, state[name], strict=True)
-    )
 
 
 def _fill_among(values: Sequence[float], fills: Sequence[float]) -> float:

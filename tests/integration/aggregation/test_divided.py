@@ -149,7 +149,7 @@ def test_check_warns_if_stating_f_would_save_most(caplog, count, f, warns):
     [
         "mixed_trimmed_mean",
         use("NearestNeighbourMixing", rule=use("TrimmedMean")),
-        use("NearestNeighbourMixing", liars=2, rule=use("trimmed_mean")),
+        use("NearestNeighbourMixing", max_byzantine=2, rule=use("trimmed_mean")),
     ],
 )
 def test_the_stated_f_reaches_every_part_of_a_rule(rule):

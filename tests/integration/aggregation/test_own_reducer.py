@@ -1,7 +1,5 @@
 """A `reducer.use` class on several reducers gives the weights that it gives on one."""
 
-import subprocess
-import sys
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -131,30 +129,10 @@ def test_billow_check_names_reducer_count(tmp_path, capsys):
 def test_a_killed_reducer_and_a_resume_change_no_bit(run_small, reference_run, tmp_path, settings):
     common = ("limits.max_steps=12", "replay.batches_per_sample=8", "learners.checkpoint_every=8")
     expected = reference_run(*common).summary["weights_digest"]
-    killed = run_small(*common, *settings, "faults=[{at_step: 4, node: reducer-1}]", inline=False)
+    killed = run_small(*common, *settings, "faults=[{at_step: 4, actor: reducer-1}]", inline=False)
     assert killed.summary["weights_digest"] == expected, killed.explain()
     assert [e["node"] for e in killed.events("reducer/lost")] == ["reducer-1"]
     first = min((killed.folder / "checkpoints").iterdir())
     assert first.name == "step-000008"
     resumed = billow.resume(first, "faults=[]", out=tmp_path / "resumed")
     assert resumed.summary["weights_digest"] == expected
-
-
-RUNS = f"""
-import sys
-from pathlib import Path
-from tests.support.runs import run_in
-
-votes, sharded = "reducer.redundancy=3", "reducer.sends=weights"
-for i, settings in enumerate([
-    (), {(USE, COUNT)}, {(COUNT, REPLICAS, RING)}, ({COUNT!r}, {SPARSE!r}, sharded, votes),
-]):
-    run = run_in(Path(sys.argv[1]), *{SHORT}, *settings, inline=True, name=str(i))
-    assert run.summary["training_steps"] == 6, run.explain()
-assert not [name for name in sys.modules if name.startswith("workflow.compat.adapters")]
-"""
-
-
-@pytest.mark.slow
-def test_no_run_loads_an_adapter(tmp_path, pytestconfig):
-    subprocess.run([sys.executable, "-c", RUNS, tmp_path], cwd=pytestconfig.rootpath, check=True)

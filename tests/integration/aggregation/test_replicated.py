@@ -15,11 +15,11 @@ def liars(*which):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("votes", [(), ("replay.parts=2", "reducer.redundancy=3")])
+@pytest.mark.parametrize("votes", [(), ("replay.micro_batches=2", "reducer.redundancy=3")])
 def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
     common = ("learners.count=4", SHORT, *votes)
     clean = reference_run(*common)
-    lied_to = run_small(*common, "reducer.copies=3", liars(0), inline=True, name="lied-to")
+    lied_to = run_small(*common, "reducer.replicas=3", liars(0), inline=True, name="lied-to")
     assert lied_to.summary["status"] == "ended", lied_to.explain()
     assert lied_to.summary["weights_digest"] == clean.summary["weights_digest"]
     assert set(lied_to.summary["suspects"]) == {"reducer-0"}
@@ -32,7 +32,7 @@ def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
     [
         ((), "reducer-3"),
         (("reducer.rule=median",), "reducer-4"),
-        (("replay.parts=2", "reducer.redundancy=3"), "reducer-1"),
+        (("replay.micro_batches=2", "reducer.redundancy=3"), "reducer-1"),
     ],
 )
 def test_a_liar_among_sharded_replicas_is_left_out(run_small, reference_run, more, left_out):
@@ -42,7 +42,7 @@ def test_a_liar_among_sharded_replicas_is_left_out(run_small, reference_run, mor
     lied_to = run_small(
         *common,
         "reducer.count=2",
-        "reducer.copies=3",
+        "reducer.replicas=3",
         liars(int(left_out[-1])),
         inline=True,
         name="lied-to",
@@ -74,8 +74,8 @@ def test_an_attacker_is_found_whatever_the_replicas_run(run_small, reference_run
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_small, reference_run):
-    faults = "faults=[{at_step: 5, node: reducer-4}]"
-    crews = ("reducer.count=2", "reducer.copies=3", liars(1), faults)
+    faults = "faults=[{at_step: 5, actor: reducer-4}]"
+    crews = ("reducer.count=2", "reducer.replicas=3", liars(1), faults)
     clean = reference_run(SHORT)
     struck = run_small(SHORT, *crews, inline=False, name="struck")
     assert struck.summary["status"] == "ended", struck.explain()
@@ -88,9 +88,9 @@ def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_smal
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_one_lies_one_is_killed_and_no_bit_changes(run_small, reference_run):
-    faults = "faults=[{at_step: 5, node: reducer-2}]"
+    faults = "faults=[{at_step: 5, actor: reducer-2}]"
     clean = reference_run(SHORT)
-    struck = run_small(SHORT, "reducer.copies=3", liars(1), faults, inline=False, name="struck")
+    struck = run_small(SHORT, "reducer.replicas=3", liars(1), faults, inline=False, name="struck")
     assert struck.summary["status"] == "ended", struck.explain()
     assert struck.summary["weights_digest"] == clean.summary["weights_digest"]
     assert struck.summary["updates_skipped"] == 0
@@ -100,11 +100,11 @@ def test_one_lies_one_is_killed_and_no_bit_changes(run_small, reference_run):
 
 @pytest.mark.medium
 def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small, reference_run):
-    common = ("learners.count=4", "replay.parts=2", "reducer.redundancy=3", SHORT)
+    common = ("learners.count=4", "replay.micro_batches=2", "reducer.redundancy=3", SHORT)
     clean = reference_run(*common)
     framed = run_small(
         *common,
-        "reducer.copies=3",
+        "reducer.replicas=3",
         "reducer.use=tests.support.plugins.faulty_reducers:Framer",
         inline=True,
         name="f",
@@ -116,7 +116,7 @@ def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small, referen
 def test_more_liars_than_it_can_stand_end_the_run_in_words(run_small):
     """Each tells a lie of its own: colluders who are the majority are believed, as in any vote."""
     other = "reducer.attacks.2={use: 'learners.attacks:Constant', value: 1}"
-    run = run_small("reducer.copies=3", liars(1), other, SHORT, inline=True)
+    run = run_small("reducer.replicas=3", liars(1), other, SHORT, inline=True)
     assert run.summary["status"] == "failed"
     assert QuorumError.__name__ in run.summary["reason"]
     assert "fewer than 2 reducers computed the same update" in run.summary["reason"]
@@ -135,10 +135,10 @@ def test_an_update_unlike_its_digest_is_not_taken():
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["reducer.copies=2"], "odd number"),
-        (["reducer.copies=3", "reducer.sends=weights"], "cannot be combined with 'sends'"),
+        (["reducer.replicas=2"], "odd number"),
+        (["reducer.replicas=3", "reducer.sends=weights"], "cannot be combined with 'sends'"),
         (["reducer.count=2", liars(0)], "attacks needs reducer.replicas"),
-        (["reducer.copies=3", liars(3)], "attacks names reducer 3"),
+        (["reducer.replicas=3", liars(3)], "attacks names reducer 3"),
     ],
 )
 def test_what_they_cannot_do_is_refused(run_small, overrides, says):

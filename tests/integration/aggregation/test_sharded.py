@@ -33,7 +33,7 @@ def test_however_they_add_up_the_weights_are_those_of_one_reducer(
 @pytest.mark.medium
 def test_a_rule_for_each_value_by_itself_is_shared_out_too(run_small):
     liar = "learners.attacks={3: {use: 'learners.attacks:SignFlip', scale: 50}}"
-    five = ("learners.count=5", "replay.parts=2", "reducer.rule=median", liar, SHORT)
+    five = ("learners.count=5", "replay.micro_batches=2", "reducer.rule=median", liar, SHORT)
     one = run_small(*five, inline=True, name="one")
     three = run_small(*five, "reducer.count=3", inline=True, name="three")
     assert three.summary["weights_digest"] == one.summary["weights_digest"]
@@ -70,7 +70,7 @@ def test_one_offer_of_another_size_is_set_aside_whoever_gets_it(run_small, rule)
 
 @pytest.mark.medium
 def test_they_check_what_was_voted_for(run_small, reference_run):
-    votes = ("learners.count=3", "replay.parts=3", "reducer.redundancy=3", SHORT)
+    votes = ("learners.count=3", "replay.micro_batches=3", "reducer.redundancy=3", SHORT)
     lie = "attack: {use: 'learners.attacks:SignFlip'}"
     forger = f"learners.attacks.1={{use: 'learners.attacks:Forged', {lie}}}"
     clean = reference_run("learners.count=3", SHORT)
@@ -82,7 +82,7 @@ def test_they_check_what_was_voted_for(run_small, reference_run):
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
-    kill = "faults=[{at_step: 5, node: reducer-1}]"
+    kill = "faults=[{at_step: 5, actor: reducer-1}]"
     clean = reference_run(SHORT)
     killed = run_small(SHORT, "reducer.count=2", kill, inline=False, name="killed")
     assert killed.summary["status"] == "ended", killed.explain()

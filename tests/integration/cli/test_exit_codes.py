@@ -132,6 +132,6 @@ class Compiling(Recording):
 @pytest.mark.medium
 def test_an_inline_producer_may_compile_for_longer_than_the_open_timeout(command, series):
     producer = {"use": f"{__name__}:Compiling", "path": str(series)}
-    source = {"producer": producer, "stream": {"open_deadline_s": 1}}
+    source = {"producer": producer, "stream": {"open_timeout_s": 1}}
     code, screen = command(f"source={json.dumps(source)}")
     assert code == 0, screen

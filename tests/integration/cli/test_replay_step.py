@@ -24,7 +24,7 @@ def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(
 
     With the mean another learner makes the offers of the killed one, with the median none does.
     """
-    kill = "faults=[{at_step: 4, node: learner-1}]"
+    kill = "faults=[{at_step: 4, actor: learner-1}]"
     common = (SHORT, f"reducer.rule={rule}", "learners.checkpoint_every=8")
     run = run_small(*common, kill, inline=False)
     used = [len(event["used"]) for event in run.events("reduce/update")]
@@ -80,11 +80,11 @@ def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
     """Which part that was stands in the journal: here its makers are honest the second time."""
     run = run_small(
         "learners.count=3",
-        "replay.parts=3",
+        "replay.micro_batches=3",
         "reducer.redundancy=3",
         "limits.max_steps=2",
-        "reducer.deadline_s=0.5",
-        "learners.silent_s=0.5",
+        "reducer.timeout_s=0.5",
+        "learners.timeout_s=0.5",
         "learners.use=tests.support.plugins.faulty_learners:Absent",
         inline=True,
     )
@@ -102,7 +102,7 @@ def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
 def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal_is_not_believed(
     run_small, capsys
 ):
-    votes = "learners.count=3", "replay.parts=2", "reducer.redundancy=3"
+    votes = "learners.count=3", "replay.micro_batches=2", "reducer.redundancy=3"
     lie = "learners.attacks={1: {use: 'learners.attacks:SignFlip'}}"
     run = run_small(*votes, lie, SHORT, inline=True)
     assert main(["replay-step", str(run.folder), "9"]) == 0

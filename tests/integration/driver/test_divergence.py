@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 
 import billow
 from tests.support.user_code import HERE, wave_config
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.monitor.report_html import render_report
 from workflow.page.state import PageState

@@ -16,7 +16,7 @@ import pytest
 
 import billow
 from tests.support.programs import struck_run, wave_solver
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.state.liveness import read_summary
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config

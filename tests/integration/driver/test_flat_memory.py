@@ -18,7 +18,7 @@ CONFIG = {
     "source": {"producer": {"use": f"{__name__}:waves"}},
     "transforms": {"count": 1, "chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
     "replay": {"recent": 2, "reservoir": HELD - 2, "batch_size": 1, "batches_per_sample": 0.25},
-    "validation": {"keep": 4, "windows": 2, "evaluate_every": 1000},
+    "validation": {"max_samples": 4, "windows": 2, "evaluate_every": 1000},
     "learners": {
         "count": 1,
         "checkpoint_every": 5,

@@ -41,7 +41,7 @@ def test_inline_and_ray_end_with_the_same_weights(run_small):
 def test_a_single_reader_that_takes_iterations_unasked_gives_the_same_weights(run_light):
     overrides = ("transforms.count=1", "source.producer.last_step=40")
     inline = run_light(*overrides, inline=True, name="inline")
-    on_ray = run_light(*overrides, "transforms.ahead=16", inline=False, name="ray")
+    on_ray = run_light(*overrides, "transforms.prefetch=16", inline=False, name="ray")
     assert on_ray.summary["status"] == "ended", on_ray.explain()
     assert on_ray.summary["ledger_closed"], on_ray.summary["ledger"]["open"]
     assert sorted(trained_rows(inline)) == sorted(trained_rows(on_ray))
@@ -73,7 +73,7 @@ def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
         "source.producer.last_step=120",
         "transforms.chain.0.ranges=8",
         "transforms.chain.0.by=uniform",  # drawing by weight also reads all weights
-        "transforms.look_at_plasma=false",
+        "transforms.plasma_preview=false",
         inline=False,
     )
     summary = finished.summary

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-import workflow
+import billow
 from tests.support.runs import SMALL
 from workflow.cli.app import main
 from workflow.state.journal import read_journal
@@ -45,7 +45,7 @@ def killed(tmp_path_factory):
 
 @pytest.mark.medium
 def test_a_killed_run_is_loaded_whole(killed):
-    run = workflow.load_run(killed)
+    run = billow.load_run(killed)
     events = [event for event in read_journal(killed) if event["event"] == "learner/loss"]
     assert run.state == "lost"
     assert run.learner.loss.value.tolist() == [event["value"] for event in events]
@@ -94,7 +94,7 @@ def test_a_report_of_a_killed_run_stands_alone(killed, tmp_path, capsys):
     )
     with (columns / "learner.loss.csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
-    losses = workflow.load_run(killed).learner.loss
+    losses = billow.load_run(killed).learner.loss
     assert [float(row["value"]) for row in rows] == losses.value.tolist()
     assert {row["learner"] for row in rows} == {"learner-0", "learner-1"}
 

@@ -16,7 +16,7 @@ MEDIAN = ("learners.count=3", "reducer.rule=median", "reducer.quorum=3")
 
 def test_batches_are_not_spent_while_a_learner_that_the_quorum_needs_starts_anew(run_small):
     """Its own step is without it: with this rule nobody has two voices."""
-    kill = "faults=[{at_step: 5, node: learner-2}]"
+    kill = "faults=[{at_step: 5, actor: learner-2}]"
     run = run_small(*MEDIAN, kill, inline=False)
     assert run.summary["status"] == "ended", run.explain()
     assert run.summary["restarts"] == 1
@@ -71,7 +71,12 @@ def test_what_the_only_transform_computes_of_a_slow_simulation_is_not_given_up(r
     config["transforms"]["chain"].insert(
         0, {"use": "tests.support.plugins.slow_stage:Slow", "seconds": 0.4}
     )
-    how = ("transforms.count=1", "source.stream.silence_s=0.5", "replay.rows=2", "replay.now=1")
+    how = (
+        "transforms.count=1",
+        "source.stream.idle_timeout_s=0.5",
+        "replay.batch_size=2",
+        "replay.recent=1",
+    )
     run = run_light(*how, text=yaml.safe_dump(config), inline=False)
     assert run.summary["status"] == "ended", run.explain()
     assert run.summary["frames_lost"] == 0, run.explain()
@@ -81,8 +86,8 @@ def test_boxes_that_are_computed_when_the_simulation_has_gone_are_not_given_up(r
     slow = SMALL.replace(
         "  chain:\n", '  chain:\n    - {use: "tests.support.plugins.slow_stage:Slow", seconds: 2}\n'
     )
-    few = ("source.producer.last_step=16", "replay.rows=2", "replay.now=1")
-    run = run_light(*few, "source.stream.silence_s=0.8", text=slow, inline=False)
+    few = ("source.producer.last_step=16", "replay.batch_size=2", "replay.recent=1")
+    run = run_light(*few, "source.stream.idle_timeout_s=0.8", text=slow, inline=False)
     assert run.summary["status"] == "ended", run.explain()
     assert run.summary["frames_lost"] == 0
 

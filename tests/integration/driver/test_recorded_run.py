@@ -46,7 +46,7 @@ def test_a_run_on_ray_learnt_from_again_out_of_its_recording_ends_with_the_same_
 def test_a_killed_recorder_is_told_and_the_run_ends_as_if_there_had_been_none(
     run_light, reference_run
 ):
-    fault = "faults=[{at_step: 5, node: recorder}]"
+    fault = "faults=[{at_step: 5, actor: recorder}]"
     slowly = "source.producer.pace_s=0.1"  # a recorder that has seen the end cannot be lost
     done = run_light("source.record=true", slowly, fault, inline=False)
     assert done.summary["status"] == "ended", done.explain()

@@ -157,7 +157,7 @@ def test_a_producer_of_the_run_computes_again_and_what_was_learnt_from_is_passed
 @pytest.mark.slow
 def test_votes_go_on_with_what_they_knew_of_liars_and_sums_with_what_was_left_out(tmp_path):
     """Who was excluded stays so, and comes back when it would have."""
-    votes = "learners.count=3", "replay.parts=2", "reducer.redundancy=3", "reducer.count=2"
+    votes = "learners.count=3", "replay.micro_batches=2", "reducer.redundancy=3", "reducer.count=2"
     less = "reducer.compression={use: 'learners.reducers.compression:HardThreshold', density: 0.1}"
     lie = "share: 0.1, attack: {use: 'learners.attacks:SignFlip'}"
     liar = f"learners.attacks={{1: {{use: 'learners.attacks:Sometimes', {lie}}}}}"

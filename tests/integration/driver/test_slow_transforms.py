@@ -97,8 +97,8 @@ def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
             struck.append(time.time())
 
     finished = run_slow(
-        "transforms.silent_s=4",
-        "transforms.ahead=1000",  # nobody waits for the learners to start
+        "transforms.timeout_s=4",
+        "transforms.prefetch=1000",  # nobody waits for the learners to start
         on_full="block",
         queue=2,
         max_stall_s=0.5,
@@ -131,7 +131,7 @@ def test_readers_wait_for_replay_however_many_they_are(run_light):
     def look(run):
         waiting.append(len(run.ingest.ready))
 
-    several = ("transforms.count=2", "transforms.ahead=4", "limits.max_steps=40")
+    several = ("transforms.count=2", "transforms.prefetch=4", "limits.max_steps=40")
     run = run_light(*several, "source.producer.last_step=600", inline=True, on_turn=look)
     assert run.summary["training_steps"] == 40, run.explain()
     assert 0 < max(waiting) <= 4

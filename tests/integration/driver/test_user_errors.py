@@ -32,7 +32,7 @@ def config(place):
         return {
             "source": {"contact": str(place / "u.bp5")},
             "transforms": {"chain": [stage | flag if stage is OWN else stage for stage in chain]},
-            "held_out": {"evaluate_every": 5},
+            "validation": {"evaluate_every": 5},
             "replay": {"batch_size": 4, "batches_per_sample": 2},
             "learners": {
                 "optimizer": {"use": "torch.optim:Adam", "lr": 0.01},
@@ -116,7 +116,7 @@ def test_a_nan_loss_is_named_and_blames_no_learner(config, tmp_path, settings):
         ("centred_clipping", ()),
         ("centred_clipping", ("reducer.count=2",)),
         ("geometric_median", ()),
-        (f"{{use: 'learners.reducers:AdaptiveClipping', liars: 1, rule: {MEAN}}}", ()),
+        (f"{{use: 'learners.reducers:AdaptiveClipping', max_byzantine: 1, rule: {MEAN}}}", ()),
     ],
 )
 @pytest.mark.slow

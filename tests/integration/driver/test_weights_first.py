@@ -17,7 +17,7 @@ from learners.replay import Shard
 from tests.integration.driver.test_checkpoint_safety import fail_once, names
 from tests.support.plugins.large_frames import write_config
 from tests.support.runs import run_in, use_single_steps
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.errors import ClusterLost, NodeLost, QuorumError, StreamError
 from workflow.runtime.executor import InlineExecutor
 from workflow.state import frame_files, frame_writer

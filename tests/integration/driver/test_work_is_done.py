@@ -138,7 +138,7 @@ def test_the_last_steps_are_taken_again_too(run_small, reference_run):
 @pytest.mark.medium
 def test_batches_too_large_to_keep_are_drawn_anew(run_light, monkeypatch):
     monkeypatch.setattr(step_history, "MIN_STEP_BYTES", 2**40)
-    small_buffer = "replay={now: 2, reservoir: 2, rows: 2, batches_per_sample: 2}"
+    small_buffer = "replay={recent: 2, reservoir: 2, batch_size: 2, batches_per_sample: 2}"
     clean = run_light(small_buffer, inline=True, name="clean").summary
     summary = run_light(small_buffer, inline=True, on_turn=kill_all(at_step=30)).summary
     assert (summary["status"], summary["steps_lost"], summary["steps_redrawn"]) == ("ended", 30, 30)

@@ -180,7 +180,7 @@ def test_a_run_copies_its_weights_only_for_checkpoints_and_resumes_exactly(run_s
         seen[run.training.steps] = counts["to_host"]
 
     whole = run_small(
-        "held_out.evaluate_every=50", "limits.max_steps=20", inline=True, on_turn=note
+        "validation.evaluate_every=50", "limits.max_steps=20", inline=True, on_turn=note
     )
     assert seen[19] - seen[3] < 16 * 2 * 400
     assert whole.summary["devices"][0].startswith("GPU 0 of ")
@@ -261,7 +261,7 @@ def resumed(folder, outputs, model, **window):
         "source": {"contact": str(source)},
         "transforms": {"count": 1, "chain": [surrogates.NEXT | window]},
         "replay": {"batch_size": 2},
-        "held_out": {"keep_best": True, "evaluate_every": 2},
+        "validation": {"keep_best": True, "evaluate_every": 2},
         "learners": {
             "count": 1,
             "model": {"use": "learners.supervised:Supervised", **model},

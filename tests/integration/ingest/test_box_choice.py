@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 import billow
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.ingest.box_choice import BoxChoice
 from workflow.state.journal import read_journal, run_file
 from workflow.suggestion.readers import choose_readers

@@ -190,7 +190,7 @@ def test_a_live_stream_on_ray_gives_the_weights_of_the_file_inline(tmp_path, ray
 
 @pytest.mark.slow
 def test_pairs_stay_right_when_a_transform_actor_is_killed(ray_session):
-    run = train(*BOXES, "faults=[{at_step: 10, node: transform-0}]", inline=False)
+    run = train(*BOXES, "faults=[{at_step: 10, actor: transform-0}]", inline=False)
     assert len(run.transform.lost)
     trained, held = pairs(run, "replay/0", "replay/1"), pairs(run, "held_out")
     assert {y - x for x, y in trained | held} == {100}

@@ -78,7 +78,7 @@ def test_two_streams_in_the_same_order_are_joined(tmp_path, numbers):
     main = write_series(tmp_path / "a.bp5", numbers, records=("momentum", "mass"))
     other = write_series(tmp_path / "b.bp5", numbers, records=("weighting",))
     run = billow.run(
-        config_for(main), f"source.partners.w={other}", out=tmp_path / "run", inline=True
+        config_for(main), f"source.secondary_streams.w={other}", out=tmp_path / "run", inline=True
     )
     assert used(run) == 9 * BOXES
     frames = list(read_frames([main, other], load_plan(run.folder / "config.yaml").chain))
@@ -124,7 +124,7 @@ def test_an_iteration_that_vanishes_in_the_driver_fails_the_run(
 
 
 def test_boxes_left_at_a_clean_stop_are_unread(tmp_path, shuffled):
-    limits = ("limits.max_steps=1", "source.stream.queue=4", "transforms.ahead=1")
+    limits = ("limits.max_steps=1", "source.stream.queue=4", "transforms.prefetch=1")
     run = billow.run(replaying(shuffled), *limits, out=tmp_path / "run", inline=True)
     ledger = run.summary["ledger"]
     assert ledger["unread"] == ledger["produced"] - ledger["received"] > 0

@@ -20,7 +20,7 @@ from tests.support.plugins.large_frames import (
 )
 from tests.support.runs import run_in
 from workflow.arrays import stored
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.errors import CheckpointError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor

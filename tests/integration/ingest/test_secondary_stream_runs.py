@@ -194,7 +194,7 @@ def test_a_partner_that_is_not_there_is_named(learn, tmp_path):
         finished = learn(
             tmp_path / "particles.sst",
             {"radiation": str(tmp_path / "elsewhere.sst")},
-            stream={"silence_s": 1, "open_deadline_s": 3},
+            stream={"idle_timeout_s": 1, "open_timeout_s": 3},
         )
     finally:
         plasma.kill()

@@ -47,9 +47,9 @@ class Rig:
             "source": {
                 "name": "khi",
                 "contact": str(folder / "particles.sst"),
-                "partners": {"radiation": str(folder / "radiation.sst")},
+                "secondary_streams": {"radiation": str(folder / "radiation.sst")},
             },
-            "transforms": {"count": 2, "chain": CHAIN, "silent_s": silent_s},
+            "transforms": {"count": 2, "chain": CHAIN, "timeout_s": silent_s},
             "learners": {
                 "model": {"use": "learners.autoencoder:PointCloudVAE", "points": 64, "features": 6},
                 "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.001},

@@ -7,7 +7,7 @@ import pytest
 
 import billow
 from tests.integration.large import kit
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.config.loader import dump_config, load_config, read_run_config
 from workflow.driver.launch import load_plan
 from workflow.jobs import job

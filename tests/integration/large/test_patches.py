@@ -19,9 +19,8 @@ from transforms.fields import Patch
 from transforms.patches import WALL_SHARE
 from workflow.abilities.patches import RIM, inside_rim
 from workflow.cli.app import main
+from workflow.driver.checkpoints.resume import as_begun, fixed_settings
 from workflow.driver.launch import load_plan
-from workflow.driver.planning.behaviour import Behaviour
-from workflow.driver.planning.plan import with_behaviour
 from workflow.errors import ConfigError
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.suggest import suggest_config
@@ -118,12 +117,6 @@ def test_a_unet_wraps_only_the_axes_that_a_patch_has_whole(periodic):
     torch.testing.assert_close(model.predict(network, arrays)["target"], expected(arrays["input"]))
 
 
-def test_a_run_of_an_earlier_release_keeps_its_patches():
-    plan = load_plan(kit.config())
-    assert plan.cuts_domain
-    assert not with_behaviour(plan, Behaviour(4)).cuts_domain
-
-
 def initial_config(grid):
     np.save("u.npy", kit.frames(8, grid))
     os.utime("u.npy", (0, 0))
@@ -168,4 +161,6 @@ def test_the_traits_of_a_wrapped_network_count():
     assert plan.config.learners.optimizer["lr"] == 0.04
     assert plan.model.traits().periodic == [True, True]
     assert not plan.model.build()[0].adds_input
-    assert with_behaviour(plan, Behaviour(4)).model.build()[0].adds_input
+    kept = fixed_settings(plan)
+    del kept["learners.model"]["inner_changes"]  # as in a run that began without this field
+    assert as_begun(plan, {"kept": kept}).model.build()[0].adds_input

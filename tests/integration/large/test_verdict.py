@@ -13,7 +13,7 @@ import billow
 from tests.integration.large import kit
 from tests.integration.pytorch import kit as waves
 from tests.integration.pytorch.kit import events, load
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.cli.display.final_block import print_summary
 from workflow.evaluation.checkpoint_samples import whole_outputs
 from workflow.monitor.previews import rollout_film

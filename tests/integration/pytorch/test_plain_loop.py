@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 import billow
-from learners.learner import TorchLearner
 from learners.networks import seeded_rng, update_seed
 from tests.integration.pytorch import kit
 from tests.support.blocks import use_long_blocks
+from tests.support.plain_training import record_batches
 from workflow.cli.app import main
 from workflow.config.loader import dump_config
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
@@ -184,13 +184,7 @@ ORDINARY = Folding, Caching, FrozenNorm, Masked, MaxNorm, Shrinking, Drawing
 def test_a_resumed_run_equals_a_plain_loop(monkeypatch, network, optimizer, count):
     settings = config(network, optimizer, count)
     assert check(settings) == 0
-    batches, backward = {}, TorchLearner._backward
-
-    def recorded(learner, batch, out):
-        batches[batch.step, batch.part] = batch
-        return backward(learner, batch, out)
-
-    monkeypatch.setattr(TorchLearner, "_backward", recorded)
+    batches = record_batches(monkeypatch)
     use_long_blocks(monkeypatch)  # with the warm-up of a run on Ray
     kit.run(settings, "limits.max_steps=7")
     summary = billow.resume("run", f"limits.max_steps={STEPS}", inline=True).summary

@@ -179,7 +179,7 @@ def test_a_writer_found_after_the_timeout_is_still_tried(run_light, tmp_path, mo
     monkeypatch.setattr(
         coordinator.IngestCoordinator, "turn", lambda self: next(turns, None) is None and turn(self)
     )
-    text = CONFIG.format(contact=path).replace("open_deadline_s: 60", "open_deadline_s: 0.000001")
+    text = CONFIG.format(contact=path).replace("open_timeout_s: 60", "open_timeout_s: 0.000001")
     command = [sys.executable, "-c", OPENPMD_WRITER.replace('Count": "2"', 'Count": "1"')]
     with started(tmp_path, path, 6, "variable_based", "close", command=command) as writer:
         wait_until(lambda: read_contact(path)[0], writer)
@@ -189,7 +189,7 @@ def test_a_writer_found_after_the_timeout_is_still_tried(run_light, tmp_path, mo
 
 def test_messages_quote_the_configured_timeout(run_light, tmp_path, monkeypatch):
     path = tmp_path / "s.sst"
-    text = CONFIG.format(contact=path).replace("open_deadline_s: 60", "open_deadline_s: 0.5")
+    text = CONFIG.format(contact=path).replace("open_timeout_s: 60", "open_timeout_s: 0.5")
     absent = json.dumps(run_light(inline=True, text=text, name="absent").summary)
     assert "no writer within 0.5 s" in absent
     assert "raise source.stream.open_timeout_s" in absent

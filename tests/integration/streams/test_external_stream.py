@@ -54,7 +54,7 @@ seed: 2
 source:
   name: theirs
   contact: {contact}
-  stream: {{engine: sst, open_deadline_s: 60}}
+  stream: {{engine: sst, open_timeout_s: 60}}
 transforms:
   count: 2
   chain:
@@ -63,8 +63,8 @@ transforms:
   normaliser:
     use: transforms.normalise:RunningNormaliser
     groups: {{particles: [[0, 1, 2]]}}
-held_out: {{every: 4}}
-replay: {{now: 4, reservoir: 20, rows: 4, batches_per_sample: 4}}
+validation: {{every: 4}}
+replay: {{recent: 4, reservoir: 20, batch_size: 4, batches_per_sample: 4}}
 learners:
   count: 2
   model:
@@ -129,7 +129,7 @@ time.sleep(600)
 def test_b34_a_simulation_that_never_sends_its_first_iteration_is_told(run_light, tmp_path):
     path = tmp_path / "theirs.sst"
     writer = subprocess.Popen([sys.executable, "-c", SILENT, str(path)])
-    short = ("source.stream.silence_s=1", "source.stream.lost_deadline_s=3")
+    short = ("source.stream.idle_timeout_s=1", "source.stream.lost_timeout_s=3")
     try:
         finished = run_light(*short, inline=False, text=CONFIG.format(contact=path))
         assert writer.poll() is None

@@ -19,7 +19,7 @@ from workflow import streams
 from workflow.driver.source.recorder import record
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamError, StreamTimeout
 from workflow.streams.files.queue import unfinished_reason
-from workflow.streams.files.series import detect_contact_engine, detect_engine, list_series_files
+from workflow.streams.files.series import detect_contact_engine, detect_engine
 from workflow.streams.readers.adios import AdiosReader
 from workflow.streams.readers.hdf5 import ApiReader
 from workflow.types import Hosting, StreamState, Unit
@@ -179,7 +179,6 @@ def test_a_pmd_file_or_a_folder_stands_for_its_series(tmp_path):
     for path in (pmd, tmp_path, pattern.with_suffix("")):
         assert detect_contact_engine(str(path)) == "bp5"
         assert_iterations(read(path)[0], [0, 10, 20])
-    assert len(list_series_files(pattern, "bp4")) == 3
     pmd.write_text("")
     with pytest.raises(ConfigError, match=r"paraview\.pmd"):
         detect_engine(pmd)

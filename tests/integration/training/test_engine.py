@@ -1,16 +1,18 @@
-"""The step engine ends with the bits of a run whose gradients all go through one reducer."""
+"""The step engine ends with the bits of single steps, whose weights are those of plain PyTorch."""
 
 from functools import cache
 
 import pytest
+import torch
 
 import billow
 from learners.learner import TorchLearner
 from learners.peers.direct import DirectAllReduce
 from learners.peers.in_process import InProcessTransport
 from learners.peers.worker import Worker
-from tests.support.blocks import use_long_blocks, use_stepwise_loop
-from tests.support.runs import run_in
+from tests.support.blocks import use_long_blocks
+from tests.support.plain_training import plain_training, record_batches
+from tests.support.runs import run_in, use_single_steps
 from workflow.averaging.mesh import mesh
 from workflow.cli.app import main
 from workflow.errors import ConfigError, NodeLost, PayloadLost
@@ -33,16 +35,18 @@ MESH = "reducer.averaging={use: 'workflow.averaging:Mesh', rows: 2, columns: 3}"
 
 @pytest.fixture(scope="module")
 def stepwise(tmp_path_factory):
-    """Run the released `TrainingLoop`. It compresses only on several reducers."""
+    """Run one step at a time, and check the weights against plain PyTorch."""
 
     @cache
     def run(*settings):
-        count = ["reducer.count=4"] if SPARSE in settings and COUNT not in settings else []
         with pytest.MonkeyPatch.context() as patch:
-            use_stepwise_loop(patch)
-            place = tmp_path_factory.mktemp("stepwise")
-            finished = run_in(place, *SHORT, *settings, *count, inline=True)
-        assert not finished.events("reduce/block")
+            use_single_steps(patch)
+            batches = record_batches(patch)
+            finished = run_in(tmp_path_factory.mktemp("stepwise"), *SHORT, *settings, inline=True)
+        weight_of_step = getattr(finished.run.plan.learner, "weight_of_step", lambda step: 1.0)
+        expected = plain_training(finished, batches, weight_of_step).state_dict()
+        found = billow.load_model(finished.folder).network.state_dict()
+        torch.testing.assert_close(found, expected, rtol=0, atol=2e-5)
         return finished
 
     return run
@@ -151,11 +155,19 @@ def test_the_driver_fetches_no_gradient(run_small, monkeypatch, settings):
 
 
 class HalfSteps(TorchLearner):
+    @staticmethod
+    def weight_of_step(step):
+        return 0.5 ** (step % 2)
+
     def step(self, step, flat):
-        super().step(step, flat * 0.5 ** (step % 2))
+        super().step(step, flat * self.weight_of_step(step))
 
 
 class OwnUpdates(TorchLearner):
+    @staticmethod
+    def weight_of_step(step):
+        return 1.0 if step % 2 else None
+
     def apply(self, update, digest=""):
         return (
             super().apply(update, digest)
@@ -173,7 +185,7 @@ def test_the_methods_of_a_subclass_are_used(peers, stepwise, learner):
 
 @pytest.mark.medium
 def test_gradient_statistics_equal_those_of_one_reducer(peers, stepwise):
-    expected = stepwise(FOUR).events("reduce/update")
+    expected = stepwise(FOUR, USE).events("reduce/update")
     for ours, theirs in zip(peers([FOUR]).events("reduce/update"), expected, strict=True):
         for key in ("norm", "norms", "cosines", "agreement"):
             assert ours[key] == pytest.approx(theirs[key], rel=1e-4, abs=1e-5)
@@ -345,7 +357,7 @@ def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
             struck.append(run.executor.kill(run.feed.shards[0]))
 
     struck = []
-    sparse = "replay={now: 4, reservoir: 4, rows: 2, batches_per_sample: 0.5}"
+    sparse = "replay={recent: 4, reservoir: 4, batch_size: 2, batches_per_sample: 0.5}"
     longer = "source.producer.last_step=128", "learners.checkpoint_every=5"
     finished = run_light(sparse, *longer, inline=True, on_turn=kill_shard)
     fills = [e["value"] for e in finished.events("replay/fill") if e["part"] == 0]

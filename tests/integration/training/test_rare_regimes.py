@@ -8,10 +8,7 @@ import yaml
 
 import billow
 from workflow.arrays.stored import LARGE_BYTES
-from workflow.cli import main
-from workflow.driver import launch
-from workflow.driver.planning.behaviour import Behaviour
-from workflow.driver.planning.plan import plan, with_behaviour
+from workflow.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_resume_state
 from workflow.state.journal import read_journal, run_file
 
@@ -124,16 +121,6 @@ def test_the_config_of_init_keeps_a_burst_of_fields(tmp_path, capsys):
     run = run_generated(tmp_path, capsys, tmp_path / "wave.bp5", "transforms.chain.1.unroll=1")
     assert_burst_is_kept(run)
     assert not run.config["validation"]["keep_best"]
-
-
-@pytest.mark.medium
-def test_a_run_of_an_earlier_release_goes_on_holding_out_every_sixth(tmp_path, monkeypatch):
-    settings = config() | {"replay": {"batches_per_sample": 0.1}}
-    with monkeypatch.context() as patch:
-        patch.setattr(launch, "plan", lambda made: with_behaviour(plan(made), Behaviour(rules=3)))
-        billow.run(settings, "limits.max_steps=5", inline=True, out=tmp_path / "run")
-    resumed = billow.resume(tmp_path / "run", "limits.max_steps=null", inline=True)
-    assert resumed.summary["held_out_samples"] == OUTPUTS // 6
 
 
 @pytest.mark.slow

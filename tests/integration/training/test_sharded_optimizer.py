@@ -33,7 +33,7 @@ def test_however_many_take_the_step_the_weights_are_the_same(run_small, referenc
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize(
     "fault",
-    ["node: reducer-1", "node: reducer-0, signal: STOP, for_s: 4"],
+    ["actor: reducer-1", "actor: reducer-0, signal: STOP, duration_s: 4"],
     ids=["killed", "frozen"],
 )
 def test_a_lost_one_costs_no_step_and_no_bit(run_small, reference_run, fault):
@@ -56,7 +56,7 @@ def test_machines_on_which_a_step_differs_have_equal_weights_and_vote(run_small)
     """As CPUs and GPUs: their gradients differ, and so would the weights after a step."""
     three = (
         "learners.count=3",
-        "replay.parts=1",
+        "replay.micro_batches=1",
         "reducer.quorum=1",
         "reducer.redundancy=3",
         "reducer.tolerance=1e-4",
@@ -86,4 +86,4 @@ def test_a_run_that_was_stopped_goes_on_with_the_moments_that_it_had(run_small, 
 
 def test_reducers_that_check_each_other_send_updates(run_small):
     with pytest.raises(ConfigError, match="cannot be combined with 'sends'"):
-        run_small(WEIGHTS, "reducer.copies=3", inline=True)
+        run_small(WEIGHTS, "reducer.replicas=3", inline=True)

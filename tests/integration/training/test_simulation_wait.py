@@ -8,7 +8,7 @@ import pytest
 
 import billow
 from tests.support.command_line import started
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.cli.display.final_block import print_summary
 from workflow.config.loader import load_config
 from workflow.driver.monitoring.backlog import BacklogMeter, Clocks

@@ -192,13 +192,13 @@ def test_check_refuses_what_stages_cannot_honour(tmp_path, overrides, why):
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_on_ray_sync_equals_unsplit_training_across_a_kill_and_a_resume(tmp_path, unsplit):
-    kill = "faults=[{at_step: 5, node: learner-3}]"
+    kill = "faults=[{at_step: 5, actor: learner-3}]"
     done = run_in(tmp_path, *STAGED, kill, "limits.max_steps=12", inline=False)
     assert done.summary["training_steps"] == 12, done.explain()
     rerouted = [["learner-0", "learner-1"], ["learner-2", "learner-1"]]
     assert rerouted in [event["pipelines"] for event in done.events("stages/routes")]
     assert {e["learner"] for e in done.events("stages/block") if e["deferred"]} == {"learner-1"}
-    alone = "learners.count=1", "replay.micro_batches=2", "faults=[{at_step: 16, node: learner-0}]"
+    alone = "learners.count=1", "replay.micro_batches=2", "faults=[{at_step: 16, actor: learner-0}]"
     summary = resumed(done, *STAGED, *alone, inline=False)
     assert digest(summary) == digest(unsplit.summary)
     assert summary["restarts"] == 2

@@ -7,7 +7,7 @@ from workflow.errors import NodeLost
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 
 IMPOSTOR = "learners.use=tests.support.plugins.faulty_learners:Impostor"
-VOTES = ("replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
+VOTES = ("replay.micro_batches=1", "reducer.quorum=1", "reducer.redundancy=3")
 
 
 @pytest.mark.medium

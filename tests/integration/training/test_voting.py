@@ -7,7 +7,7 @@ from workflow.errors import ConfigError, NodeLost
 from workflow.training.membership.learner_group import LearnerMember
 from workflow.training.voting import assignment
 
-VOTES = ("learners.count=3", "replay.parts=1", "reducer.redundancy=3", "reducer.quorum=1")
+VOTES = ("learners.count=3", "replay.micro_batches=1", "reducer.redundancy=3", "reducer.quorum=1")
 SHORT = "source.producer.last_step=40"
 FLIP = "{use: 'learners.attacks:SignFlip'}"
 FORGED = f"learners.attacks.1={{use: 'learners.attacks:Forged', attack: {FLIP}}}"
@@ -24,8 +24,8 @@ def faults(finished):
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.slow
 def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small, reference_run):
-    clean = reference_run("replay.parts=1", SHORT)  # without votes
-    kill = "faults=[{at_step: 8, node: learner-2}]"
+    clean = reference_run("replay.micro_batches=1", SHORT)  # without votes
+    kill = "faults=[{at_step: 8, actor: learner-2}]"
     lied = run_small(*VOTES, SHORT, LIAR, kill, inline=False, name="lied")
     assert lied.summary["status"] == "ended", lied.explain()
     assert lied.summary["ledger_closed"], lied.summary["ledger"]["open"]
@@ -43,7 +43,7 @@ def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small,
 def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(
     run_small, reference_run
 ):
-    nine = ("replay.parts=3", SHORT)
+    nine = ("replay.micro_batches=3", SHORT)
     clean = reference_run(*nine, "learners.count=3")  # without votes
     hostile = run_small(
         *nine,
@@ -52,8 +52,8 @@ def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(
         "reducer.quorum=1",
         "learners.attacks={3: {use: 'learners.attacks:SignFlip'}, "
         "6: {use: 'learners.attacks:GaussianNoise', scale: 0.1}}",
-        "faults=[{at_step: 4, node: learner-1}, "
-        "{at_step: 8, node: learner-7, signal: STOP, for_s: 3}]",
+        "faults=[{at_step: 4, actor: learner-1}, "
+        "{at_step: 8, actor: learner-7, signal: STOP, duration_s: 3}]",
         inline=False,
         name="hostile",
     )
@@ -71,8 +71,8 @@ def test_who_sends_another_gradient_than_it_voted_for_is_caught(
     run_small, reference_run, copies, count
 ):
     """By the reducer, or by those that check each other. Of three parts learner-1 sends one."""
-    three = ("learners.count=3", "replay.parts=3", SHORT)
-    reducers = f"reducer={{redundancy: 3, copies: {copies}, count: {count}}}"
+    three = ("learners.count=3", "replay.micro_batches=3", SHORT)
+    reducers = f"reducer={{redundancy: 3, replicas: {copies}, count: {count}}}"
     forger = (reducers, FORGED)
     clean = reference_run(*three)  # without votes
     forged = run_small(*three, *forger, inline=True, name="forged")
@@ -93,7 +93,7 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, ref
             learner.load_state({name: array + 1 for name, array in learner.state().items()})
 
     spoilt = []
-    three = ("learners.count=3", "replay.parts=3", SHORT)
+    three = ("learners.count=3", "replay.micro_batches=3", SHORT)
     clean = reference_run(*three)  # without votes
     once = run_small(*three, "reducer.redundancy=3", inline=True, name="once", on_turn=spoil)
     assert once.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -104,7 +104,7 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, ref
 
 @pytest.mark.medium
 def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_small, reference_run):
-    clean = reference_run("replay.parts=1", SHORT)  # without votes
+    clean = reference_run("replay.micro_batches=1", SHORT)  # without votes
     impure = "learners.use=tests.support.plugins.faulty_learners:Impure"
     four = run_small(*VOTES, "learners.count=4", SHORT, impure, inline=True, name="impure")
     assert four.summary["status"] == "ended", four.explain()
@@ -123,7 +123,7 @@ def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
             for name in ("learner-2", "learner-3"):
                 run.learners.lose(run.learners.members[name].node, NodeLost("killed by a test"))
 
-    five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", SHORT)
+    five = ("learners.count=5", "replay.micro_batches=1", "reducer.redundancy=3", SHORT)
     clean = reference_run(*five)
     use = "learners.use=tests.support.plugins.faulty_learners:Conspiring"
     lied = run_small(*five, use, inline=True, on_turn=conspire, name="lied")
@@ -146,9 +146,14 @@ def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference
                 team.members[name] = LearnerMember(name=name, node=node)
 
     waiting = []
-    five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", "limits.max_steps=9")
+    five = (
+        "learners.count=5",
+        "replay.micro_batches=1",
+        "reducer.redundancy=3",
+        "limits.max_steps=9",
+    )
     clean = reference_run(*five)
-    patience = ("reducer.deadline_s=0.5", "learners.silent_s=0.5")
+    patience = ("reducer.timeout_s=0.5", "learners.timeout_s=0.5")
     few = run_small(*five, *patience, inline=True, on_turn=strand, name="few")
     assert few.summary["weights_digest"] == clean.summary["weights_digest"], few.explain()
     assert few.summary["updates_skipped"] == 0
@@ -172,9 +177,9 @@ def test_nobody_is_waited_for_where_no_gradient_is_a_number(run_small):
 def test_a_frozen_learner_holds_up_no_step(run_small, reference_run):
     """A real SIGSTOP: the two others are a majority. It is replaced once it was silent too long."""
     short = "source.producer.last_step=30"
-    clean = reference_run("replay.parts=1", short)
-    stop = "faults=[{at_step: 8, node: learner-2, signal: STOP}]"
-    deadlines = ("reducer.deadline_s=5", "learners.silent_s=5")
+    clean = reference_run("replay.micro_batches=1", short)
+    stop = "faults=[{at_step: 8, actor: learner-2, signal: STOP}]"
+    deadlines = ("reducer.timeout_s=5", "learners.timeout_s=5")
     frozen = run_small(*VOTES, short, stop, *deadlines, inline=False, name="frozen")
     assert frozen.summary["status"] == "ended", frozen.explain()
     assert frozen.summary["updates_skipped"] == 0
@@ -191,7 +196,7 @@ def computed(finished):
 @pytest.mark.medium
 def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run, monkeypatch):
     monkeypatch.setattr(assignment.secrets, "token_hex", lambda *_: "ab" * 32)  # draws the audits
-    three = ("learners.count=3", "replay.parts=3", SHORT)
+    three = ("learners.count=3", "replay.micro_batches=3", SHORT)
     seldom = "reducer.redundancy={use: 'workflow.votes.redundancy:Adaptive', audits: 0.2}"
     clean = reference_run(*three)  # without votes
     honest = run_small(*three, seldom, inline=True, name="honest")
@@ -205,7 +210,12 @@ def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run
 
 @pytest.mark.medium
 def test_unlike_machines_vote_within_a_tolerance_or_not_at_all(run_small):
-    three = ("learners.count=3", "replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
+    three = (
+        "learners.count=3",
+        "replay.micro_batches=1",
+        "reducer.quorum=1",
+        "reducer.redundancy=3",
+    )
     unlike = "learners.use=tests.support.plugins.faulty_learners:Unlike"
     refused = run_small(*three, unlike, inline=True, name="refused")
     assert refused.summary["status"] == "failed"
@@ -221,7 +231,7 @@ def test_unlike_machines_vote_within_a_tolerance_or_not_at_all(run_small):
 
 
 def test_within_a_tolerance_a_forger_is_found_and_not_who_voted_like_it(run_small):
-    votes = ("replay.parts=1", "reducer={quorum: 1, redundancy: 3, tolerance: 1.0e-4}")
+    votes = ("replay.micro_batches=1", "reducer={quorum: 1, redundancy: 3, tolerance: 1.0e-4}")
     cheating = "learners.use=tests.support.plugins.faulty_learners:Cheating"
     run = run_small("learners.count=3", *votes, cheating, "limits.max_steps=5", inline=True)
     assert run.summary["training_steps"] == 5, run.explain()
@@ -232,11 +242,11 @@ def test_within_a_tolerance_a_forger_is_found_and_not_who_voted_like_it(run_smal
 def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small):
     few = run_small(
         "learners.count=3",
-        "replay.parts=3",
+        "replay.micro_batches=3",
         "reducer.redundancy=3",
         "limits.max_steps=2",
-        "reducer.deadline_s=0.5",
-        "learners.silent_s=0.5",
+        "reducer.timeout_s=0.5",
+        "learners.timeout_s=0.5",
         "learners.use=tests.support.plugins.faulty_learners:Absent",
         inline=True,
     )
@@ -256,7 +266,7 @@ def test_who_computes_the_same_part_is_a_choice(
 ):
     votes = (
         f"learners.count={learners}",
-        f"replay.parts={parts}",
+        f"replay.micro_batches={parts}",
         "reducer.redundancy=3",
         f"reducer.placement={placement}",
         "reducer.quorum=1",
@@ -285,7 +295,7 @@ def noisy(share):
     return (
         f"learners.model={model}",
         "limits.max_steps=12",
-        "replay.parts=1",
+        "replay.micro_batches=1",
         "reducer.redundancy=3",
     )
 

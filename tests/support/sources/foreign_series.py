@@ -53,8 +53,8 @@ def config_for(contact):
                 {"use": "transforms.phase_space:PhaseSpace", "change": "never"},
             ],
         },
-        "held_out": {"every": 4},
-        "replay": {"rows": 2, "batches_per_sample": 2},
+        "validation": {"every": 4},
+        "replay": {"batch_size": 2, "batches_per_sample": 2},
         "learners": {
             "model": {"use": "learners.autoencoder:PointCloudVAE", **model},
             "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.003},

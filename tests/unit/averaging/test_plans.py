@@ -19,12 +19,8 @@ from benchmarks.simulators.voting import StepFaults
 from workflow.averaging import Cheapest, Direct, Grid, Mesh, Ring
 from workflow.averaging.cycles import longest_cycle
 from workflow.averaging.grid import (
-    contraction,
     initial_group_keys,
-    mixing_matrix,
-    random_groups,
     regroup,
-    rounds_until,
 )
 from workflow.averaging.mesh import LINKS, SIZE, mesh
 from workflow.averaging.plans import LinkCosts, estimate_seconds, execute_plan, ring, traffic
@@ -86,33 +82,12 @@ def test_on_a_full_grid_the_mean_is_exact_and_no_two_meet_twice(sides):
     exact, lines, met = values.mean(), dict(zip(names, initial_group_keys(sides), strict=True)), []
     for _ in sides:
         groups, lines = regroup(lines)
-        values = mixing_matrix(names, groups) @ values
+        for group in groups:
+            cells = [names.index(name) for name in group]
+            values[cells] = values[cells].mean()
         met += [pair for group in groups for pair in itertools.combinations(sorted(group), 2)]
     assert values == pytest.approx(np.full(count, exact), abs=1e-15)
     assert len(set(met)) == len(met)
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(("count", "groups"), [(16, 4), (12, 3), (9, 3)])
-def test_random_groups_leave_the_share_of_the_variance_that_they_should(count, groups):
-    """(groups - 1) / (members - 1), within 4 standard errors; and the mean stays."""
-    names = [f"{i}" for i in range(count)]
-    values = np.random.default_rng(1).standard_normal(count)
-    left = []
-    for step in range(2000):
-        matrix = mixing_matrix(names, random_groups(names, groups, key=f"{step}"))
-        assert matrix.sum(axis=0) == pytest.approx(1)
-        assert matrix.sum(axis=1) == pytest.approx(1)
-        left.append((matrix @ values).var() / values.var())
-    assert max(left) <= 1 + 1e-12
-    error = np.std(left) / np.sqrt(len(left))
-    assert np.mean(left) == pytest.approx(contraction(count, groups), abs=4 * error)
-
-
-def test_rounds_that_random_groups_take():
-    assert contraction(16, 4) == 0.2
-    assert rounds_until(1e-9, members=16, groups=4) == 13
-    assert rounds_until(0.2, members=16, groups=1) == 1
 
 
 # ---------------------------------------------------------------- a mesh with dead cells

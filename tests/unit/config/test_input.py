@@ -1,4 +1,4 @@
-"""Configs as people type them: scalars, encodings, limits, paths, aliases and dicts."""
+"""Configs as people type them: scalars, encodings, limits, paths and dicts."""
 
 import copy
 import itertools
@@ -84,7 +84,7 @@ def test_merge_keys_and_anchors_are_copies(file):
     faults = "[&a {at_step: 1, actor: reducer}, *a, {at_step: 3, <<: [{actor: producer}, *a]}]"
     config = load_config(file, f"faults={faults}", "faults[1].at_step=2")
     assert [f.at_step for f in config.faults] == [1, 2, 3]
-    assert [f.node for f in config.faults] == ["reducer", "reducer", "producer"]
+    assert [f.actor for f in config.faults] == ["reducer", "reducer", "producer"]
 
 
 def doubling(pattern):
@@ -118,10 +118,10 @@ def test_oversized_yaml_gets_a_short_answer(file, text, says):
     ("override", "limit"),
     [
         ("learners.count=1e9", "4096"),
-        ("replay.parts=1e9", "4096"),
+        ("replay.micro_batches=1e9", "4096"),
         ("reducer={count: 2, averaging: {use: workflow.averaging:Grid, dimensions: 1e9}}", "16"),
         ("source.producer.cell_m=1e300", "too large"),
-        ("replay.rows=1e9", "1048576"),
+        ("replay.batch_size=1e9", "1048576"),
         ("source.producer.last_step=1e12", "1,000,000,000"),
         ("source.producer.grid=[1e6, 1e6]", "10,000,000,000"),
         ("transforms.chain.0.particles=1e9", "100,000,000"),
@@ -143,7 +143,7 @@ def test_model_size_is_limited(file, monkeypatch):
 
 def test_pacing_check_agrees_with_inserting_every_sample(file):
     for parts, rate in itertools.product((1, 3), (0.1, 1, 4)):
-        config = load_config(file, f"replay={{parts: {parts}, batches_per_sample: {rate}}}")
+        config = load_config(file, f"replay={{micro_batches: {parts}, batches_per_sample: {rate}}}")
         pacing = make_pacing(config)
         while not pacing.owed:
             pacing.insert([pacing.samples % parts])
@@ -154,11 +154,13 @@ def test_pacing_check_agrees_with_inserting_every_sample(file):
 
 def paths(file, text):
     """Resolve the same text in each kind of path field."""
-    source = load_config(file, f"source={{contact: '{text}', partners: {{a: '{text}'}}}}").source
+    source = load_config(
+        file, f"source={{contact: '{text}', secondary_streams: {{a: '{text}'}}}}"
+    ).source
     other = load_config(file, f"source.producer.path={text}", f"learners.model.init_file={text}")
     return {
         source.contact,
-        source.partners["a"].contact,
+        source.secondary_streams["a"].contact,
         other.source.producer["path"],
         other.learners.model["init_file"],
     }
@@ -195,30 +197,14 @@ def test_stored_config_reads_back_from_another_folder(file, tmp_path, monkeypatc
     assert stored["source"]["contact"] == f"{tmp_path}/$HOME/a.sst"
 
 
-def test_old_run_folder_with_an_infinite_timeout(tmp_path):
-    (tmp_path / "manifest.json").write_text("{}")
-    (tmp_path / "config.yaml").write_text(TEMPLATE.replace("timeout_s: 20", "deadline_s: .inf"))
-    assert load_config(tmp_path / "config.yaml").reducer.deadline_s == 1e9
-
-
-def test_overrides_may_use_either_spelling(file):
-    assert load_config(file, "replay.rows=4").replay.rows == 4
-    assert load_config(file, "replay={rows: 4}", "replay.batch_size=6").replay.rows == 6
-    assert load_config(file, "held_out.max_samples=32").held_out.keep == 32
-
-
-def test_errors_use_the_typed_spelling(file):
-    for key in ("replay.rows", "replay.batch_size", "validation.keep", "held_out.max_samples"):
-        assert f"override {key}: must be" in refusal(file, f"{key}=0")
+def test_errors_name_the_key(file):
+    assert "override replay.batch_size: must be" in refusal(file, "replay.batch_size=0")
     assert "Did you mean 'batch_size'" in refusal(file, "replay.batchsize=4")
-    file.write_text(TEMPLATE + "held_out: {}")
-    assert "'validation' and 'held_out' are two spellings" in refusal(file)
 
 
-def test_schema_has_both_spellings_and_describes_every_key():
+def test_schema_describes_every_key():
     schema = json.loads(json.dumps(Config.model_json_schema()))
-    assert {"rows", "batch_size"} <= schema["$defs"]["ReplayConfig"]["properties"].keys()
-    assert schema["$defs"]["FaultConfig"]["required"] == ["at_step"]
+    assert schema["$defs"]["FaultConfig"]["required"] == ["at_step", "actor"]
     for section in (schema, *schema["$defs"].values()):
         assert all(key["description"] for key in section.get("properties", {}).values())
 

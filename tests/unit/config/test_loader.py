@@ -86,7 +86,10 @@ def test_a_resolved_config_can_be_read_again_and_is_the_same(write, stream):
         ("seed.x=1", "has no keys"),
         ("a b=1", "expected key=value"),
         ("seed={", "not valid YAML"),
-        ("faults=[{at_step: 1, node: producer, for_s: 2}]", "for_s requires 'signal: STOP'"),
+        (
+            "faults=[{at_step: 1, actor: producer, duration_s: 2}]",
+            "duration_s requires 'signal: STOP'",
+        ),
     ],
 )
 def test_an_override_that_makes_no_sense_is_refused(write, override, says):
@@ -121,13 +124,13 @@ def test_a_problem_is_named_with_its_line_and_key(write, old, new, says):
     ("override", "says"),
     [
         ("cluster.gpus={leaner: 1}", "'transform', 'partner', 'shard', 'learner' or 'reducer'"),
-        ("faults=[{at_step: 1, node: learner-7}]", "there is no actor 'learner-7'"),
-        ("faults=[{at_step: 1, node: reducer-0}]", "shard-4, reducer"),  # it has no number
-        ("reducer.liars=1", "no effect on the mean without voting"),
-        ("reducer={redundancy: 3, liars: 3}", "reducer.liars is 3.*at most 2"),
+        ("faults=[{at_step: 1, actor: learner-7}]", "there is no actor 'learner-7'"),
+        ("faults=[{at_step: 1, actor: reducer-0}]", "shard-4, reducer"),  # it has no number
+        ("reducer.max_byzantine=1", "no effect on the mean without voting"),
+        ("reducer={redundancy: 3, max_byzantine: 3}", "reducer.max_byzantine is 3.*at most 2"),
         ("reducer.quorum=1.5", "a fraction below 1 or a whole number"),
-        ("reducer={copies: 3, redundancy: 3, tolerance: 0.1}", "combined with 'tolerance'"),
-        ("source.stream.silence_s=10s", "a plain number, without a unit"),
+        ("reducer={replicas: 3, redundancy: 3, tolerance: 0.1}", "combined with 'tolerance'"),
+        ("source.stream.idle_timeout_s=10s", "a plain number, without a unit"),
         ("source.producer.grid=48x96", r"a list, such as \[48, 96\]"),
         ("learners.model.use=PointCloudVAE", "mean 'learners.autoencoder:PointCloudVAE'"),
         ("transforms.chain.0.species=electrons", "the stream has no species 'electrons'"),
@@ -263,8 +266,8 @@ def test_the_run_that_bench_stream_times_can_be_planned():
     ("rule", "quorum", "offers"),
     [
         ("mean", 0.5, 3),
-        ("{use: 'learners.reducers:Krum', liars: 1}", 0.5, 3),
-        ("{use: 'learners.reducers:MultiKrum', liars: 1}", 0.9, 5),
+        ("{use: 'learners.reducers:Krum', max_byzantine: 1}", 0.5, 3),
+        ("{use: 'learners.reducers:MultiKrum', max_byzantine: 1}", 0.9, 5),
         ("{use: 'learners.reducers:TrimmedMean', trim: 2}", 1, 5),
         ("tests.support.plugins.faulty_reducers:middle", 0.5, 4),
     ],

@@ -6,7 +6,6 @@ import pytest
 import yaml
 
 from tests.unit.config.long_config import TEMPLATE
-from workflow.compat.adapters.box_matching import match_boxes
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
 from workflow.driver.checks.peak import estimate
@@ -14,7 +13,7 @@ from workflow.driver.planning.plan import plan
 from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.sources import secondary_reader
 from workflow.errors import ConfigError
-from workflow.streams.files.series import list_series_files
+from workflow.streams.files.series import numbered_files, resolve_source
 from workflow.types import Box
 
 MAIN = [Box(index=i, offset=(0, 8 * i), extent=(4, 8)) for i in range(3)]
@@ -27,7 +26,7 @@ def read(tmp_path):
     def _read(partners, **stream):
         values = yaml.safe_load(TEMPLATE)
         contact = {"contact": "simData.sst"} if "producer" not in stream else stream
-        values["source"] = {**contact, "partners": partners}
+        values["source"] = {**contact, "secondary_streams": partners}
         path = tmp_path / "run.yaml"
         path.write_text(yaml.safe_dump(values))
         return read_config(path)
@@ -75,7 +74,7 @@ def test_the_engine_of_a_secondary_stream_follows_its_own_path(tmp_path, main):
 
 
 def test_a_producer_of_the_run_has_no_partners(read):
-    with pytest.raises(ConfigError, match="'partners' need a 'contact'"):
+    with pytest.raises(ConfigError, match="'secondary_streams' need a 'contact'"):
         read({"radiation": "x"}, producer={"use": "producers.khi:KelvinHelmholtz"})
 
 
@@ -85,23 +84,10 @@ def test_the_estimate_says_how_many_iterations_wait(read):
     assert any("secondary stream radiation" in line and "at most 9" in line for line in lines)
 
 
-def test_boxes_are_found_by_their_place_else_by_their_index():
-    turned = [Box(index=2 - b.index, offset=b.offset, extent=b.extent) for b in MAIN]
-    found = match_boxes(MAIN[:2], turned[::-1], 3)
-    assert {index: box.index for index, box in found.items()} == {0: 2, 1: 1}
-    rows = [Box(index=i, offset=(), extent=()) for i in range(3)]
-    assert match_boxes(MAIN[1:], rows, 3) == {1: rows[1], 2: rows[2]}
-
-
-def test_a_sum_belongs_to_all_boxes_and_particles_without_a_place_to_none():
-    total = Box(index=0, offset=(), extent=())
-    assert match_boxes(MAIN, [total], 3) == dict.fromkeys(range(3), total)
-    assert match_boxes(MAIN, [Box(index=0, offset=(), extent=(), particles=9)], 3) == {}
-    assert match_boxes(MAIN, [total, total], 3) == {}
-
-
 def test_files_of_a_folder_come_in_the_order_of_their_iterations(tmp_path):
     names = [f"e_radAmplitudes_{i}_0_0_0.h5" for i in (50, 900, 1000)]
     for name in names:
         (tmp_path / name).touch()
-    assert [file.name for file in list_series_files(tmp_path, "hdf5")] == names
+    assert [
+        file.name for file in numbered_files(resolve_source(tmp_path, "hdf5")).values()
+    ] == names

@@ -76,7 +76,7 @@ def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):
 
 @pytest.mark.medium
 def test_every_box_of_an_inline_run_is_accounted_for(run_small):
-    finished = run_small("transforms.look_at_plasma=false", inline=True)
+    finished = run_small("transforms.plasma_preview=false", inline=True)
     summary, ledger = finished.summary, finished.summary["ledger"]
     assert summary["ledger_closed"], ledger["open"]
     assert ledger["produced"] == 2 * 30
@@ -171,9 +171,9 @@ def test_neither_preparing_far_ahead_nor_a_spill_changes_a_batch_that_losses_cho
         "replay.draw=ByLoss",
         "replay.evict=ByLoss",
     )
-    near = run_small(*by_loss, "replay.prepare=1", inline=True, name="near")
+    near = run_small(*by_loss, "replay.prefetch=1", inline=True, name="near")
     spilled = "replay.memory_mb=0.005"  # 3 of 9 samples
-    far = run_small(*by_loss, "replay.prepare=7", spilled, inline=True, name="far")
+    far = run_small(*by_loss, "replay.prefetch=7", spilled, inline=True, name="far")
     assert near.summary["status"] == "ended", near.explain()
     assert not (far.folder / "replay").exists()  # any more
     assert near.summary["weights_digest"] == far.summary["weights_digest"]
@@ -184,7 +184,7 @@ def test_neither_preparing_far_ahead_nor_a_spill_changes_a_batch_that_losses_cho
 @pytest.mark.medium
 def test_a_pace_that_follows_the_queue_is_written_down(run_small):
     """24 iterations are trained on, each with a sample for each part: 1 to 3 steps for each."""
-    finished = run_small("replay.batches_per_sample={least: 1, most: 3}", inline=True)
+    finished = run_small("replay.batches_per_sample={min: 1, max: 3}", inline=True)
     assert finished.summary["status"] == "ended", finished.explain()
     pace = finished.events("replay/pace")
     assert [event["iteration"] for event in pace] == list(range(10, 70, 2))
@@ -287,10 +287,10 @@ def test_a_producer_whose_code_fails_is_lost_and_never_an_end(run_small, good):
         (["source.producer.ranks=many"], "source.producer.ranks"),
         (["learners.model.features=3"], "needs 'particles' of shape"),
         (["replay.draw=Oldest"], r"replay\.draw: .* has no method 'draws'"),
-        (["replay.draw=ByLoss", "replay.prepare=8"], r"greater than replay\.prefetch \(8\)"),
+        (["replay.draw=ByLoss", "replay.prefetch=8"], r"greater than replay\.prefetch \(8\)"),
         (["source.producer.last_step=10"], "would take no training step"),
         (["replay.batches_per_sample=0.01"], "would take no training step"),
-        (["replay.batches_per_sample={least: 3, most: 2}"], r"least \(3\) must not exceed most"),
+        (["replay.batches_per_sample={min: 3, max: 2}"], r"min \(3\) must not exceed max"),
         (["reducer.rule=medium"], r"has no 'medium'\. Did you mean 'median'"),
         (["reducer.rule=wisest"], r"has no 'wisest'\. Known: bulyan, centred_clipping, geom"),
         (["reducer.rule={use: 'learners.reducers:Krum'}"], "Krum needs max_byzantine"),
@@ -340,7 +340,7 @@ def test_nobody_can_offer_in_the_name_of_another(run_small, count):
 
 
 def test_a_rule_gets_an_offer_of_each_learner_however_few_parts_there_are(run_small):
-    five = ("learners.count=5", "replay.parts=2", "reducer.rule=trimmed_mean")
+    five = ("learners.count=5", "replay.micro_batches=2", "reducer.rule=trimmed_mean")
     run = run_small(*five, "limits.max_steps=3", inline=True)
     assert run.summary["updates_skipped"] == 0, run.explain()
 

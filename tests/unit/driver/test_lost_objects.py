@@ -96,7 +96,12 @@ def test_samples_that_are_lost_on_their_way_are_reported(leaky, monkeypatch):
 
 
 def test_a_gradient_that_is_lost_is_like_no_other(leaky):
-    votes = ("learners.count=3", "replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
+    votes = (
+        "learners.count=3",
+        "replay.micro_batches=1",
+        "reducer.quorum=1",
+        "reducer.redundancy=3",
+    )
     unlike = ("learners.use=tests.support.plugins.faulty_learners:Unlike", "reducer.tolerance=1e-4")
     run = leaky(*votes, *unlike, "limits.max_steps=5", method="distances", number=3)
     assert sorted(len(e["agreed"]) for e in run.events("vote/near")) == [2, 3, 3, 3, 3]

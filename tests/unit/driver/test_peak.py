@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.plugins.large_frames import FRAME_BYTES, OUTPUTS, write_config
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.checks.peak import estimate_peak
 from workflow.driver.launch import load_plan

@@ -21,7 +21,7 @@ def held_out(selector, numbers, regime=lambda number: None):
 
 
 def validated(outputs, regime=lambda number: 0):
-    windows = HeldOutWindows(windows=16, keep=16, normaliser=None, preselected=True)
+    windows = HeldOutWindows(windows=16, keep=16, normaliser=None)
     for number in held_out(HeldOutSelector(6, 16), range(outputs), regime):
         windows.add([sample(number)], Regime(regime(number), 0))
     return iterations(windows)
@@ -57,7 +57,7 @@ def test_more_regimes_than_windows_leave_room_for_the_common_one():
 
 
 def test_a_window_of_a_new_regime_has_the_box_that_shows_it():
-    windows = HeldOutWindows(windows=4, keep=8, normaliser=None, preselected=True)
+    windows = HeldOutWindows(windows=4, keep=8, normaliser=None)
     windows.add([sample(0, box) for box in range(64)], Regime(3, 41))
     boxes = [kept.box.index for kept in windows.samples()]
     assert len(boxes) == 2

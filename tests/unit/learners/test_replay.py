@@ -202,15 +202,6 @@ def test_after_the_end_every_sample_is_equally_likely_to_be_drawn(fraction, rows
     assert chi_square(drawn, 600 * rows / 30) < limit(29)
 
 
-@pytest.mark.parametrize(("now", "rows", "from_now"), [(6, 7, 4), (2, 8, 2)])
-def test_a_run_of_an_earlier_release_keeps_its_draws(now, rows, from_now):
-    made = shard(now=now, reservoir=20, rows=rows, fair=False)
-    made.set_ended(True)
-    batches = [*stream(made, 10, 12)]
-    assert [key.box for key in made.contents()["now"]] == [*range(12 - now, 12)]
-    assert {batch.from_now for batch in batches} == {from_now}
-
-
 def test_a_batch_is_a_pure_function_of_seed_step_and_contents():
     one, other = filled(30), shard()
     other.insert([sample(i) for i in range(11)])

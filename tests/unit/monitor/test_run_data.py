@@ -1,4 +1,4 @@
-"""`workflow.load_run`: what a journal has comes back as arrays, whatever became of its run."""
+"""`billow.load_run`: what a journal has comes back as arrays, whatever became of its run."""
 
 import math
 import os
@@ -10,11 +10,10 @@ import time
 import numpy as np
 import pytest
 
-import workflow
+import billow
 from workflow.errors import DataError
 from workflow.monitor.run_data import TableBuilder
 from workflow.state.journal import RESUME, Journal, read_journal
-from workflow.state.journal_reader import iter_events
 
 WRITER = """
 import itertools, sys
@@ -48,7 +47,7 @@ def test_columns_have_what_was_written(journal, tmp_path):
             terms=terms,
         )
     journal.write("learner/loss", step=5, learner="learner-1", value=7, note="an extra field")
-    loss = workflow.load_run(tmp_path).learner.loss
+    loss = billow.load_run(tmp_path).learner.loss
     assert loss.step.dtype == np.int64
     assert loss.step.tolist() == [0, 1, 2, 3, 4, 5]
     assert loss.value.tolist() == [0, 2, 4, 6, math.inf, 7]
@@ -92,7 +91,7 @@ def test_units_stand_beside_the_columns(journal, tmp_path):
     journal.write("learner/loss", step=1, value=2.0, busy_s=0.1)
     journal.write("stream/bytes", step=1, terms={"read": 10})
     journal.write("reduce/wait_s", value=0.5)
-    run = workflow.load_run(tmp_path)
+    run = billow.load_run(tmp_path)
     assert run.learner.loss.units == {"t": "s since 1970", "run_s": "s", "busy_s": "s"}
     assert run.stream.bytes.units["terms/read"] == "bytes"
     assert run.reduce.wait_s.units["value"] == "s"
@@ -101,8 +100,7 @@ def test_units_stand_beside_the_columns(journal, tmp_path):
 
 def test_names_can_be_completed_and_a_wrong_one_is_told_the_right_ones(journal, tmp_path):
     journal.write("learner/loss", step=1, value=2.0, terms={"total": 2.0})
-    run = workflow.load_run(tmp_path)
-    assert "load_run" in dir(workflow)
+    run = billow.load_run(tmp_path)
     assert {"learner", "run", "summary"} <= set(dir(run))
     assert "loss" in dir(run.learner)
     assert {"value", "terms_total", "frame"} <= set(dir(run.learner.loss))
@@ -115,7 +113,7 @@ def test_a_table_becomes_a_pandas_frame(journal, tmp_path):
     pandas = pytest.importorskip("pandas")
     for step in range(4):
         journal.write("learner/loss", step=step, learner=f"learner-{step % 2}", value=float(step))
-    frame = workflow.load_run(tmp_path).learner.loss.frame()
+    frame = billow.load_run(tmp_path).learner.loss.frame()
     assert isinstance(frame, pandas.DataFrame)
     assert frame.groupby("learner")["value"].mean().to_dict() == {"learner-0": 1, "learner-1": 2}
     assert frame.attrs["units"]["run_s"] == "s"
@@ -125,11 +123,11 @@ def test_a_killed_run_is_lost_and_has_all_but_its_last_line(tmp_path):
     command = [sys.executable, "-c", WRITER, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
         assert writer.stdout.readline() == b"ready\n"
-        under_way = workflow.load_run(tmp_path)
+        under_way = billow.load_run(tmp_path)
         writer.send_signal(signal.SIGKILL)
     with (tmp_path / "journal" / "run.jsonl").open("ab") as file:
         file.write(b'{"t":1797503222.2,"source":"run","eve')
-    run = workflow.load_run(tmp_path)
+    run = billow.load_run(tmp_path)
     assert under_way.state == "running"
     assert run.state == "lost"
     assert run.torn == 1
@@ -145,7 +143,7 @@ def test_a_broken_line_is_passed_over_and_counted(journal, tmp_path):
     with journal.path.open("ab") as file:
         file.write(b'\0\0\0\n{"t":1,"event":2}\n[1\n2]\n{"t":NaN,"source":"a","event":"b"}\n')
     journal.write("learner/loss", step=2, value=2.0)
-    run = workflow.load_run(tmp_path)
+    run = billow.load_run(tmp_path)
     assert run.broken == 5
     assert run.learner.loss.step.tolist() == [1, 2]
     assert "5 broken" in repr(run)
@@ -159,8 +157,7 @@ def test_what_a_resumed_run_did_again_is_there_once(journal, tmp_path):
     journal.write(RESUME, since=sizes[3], after=-1, stream="khi")
     for step in range(3, 8):
         journal.write("learner/loss", step=step, value=2.0)
-    assert list(iter_events(tmp_path)) == list(read_journal(tmp_path))
-    loss = workflow.load_run(tmp_path).learner.loss
+    loss = billow.load_run(tmp_path).learner.loss
     assert loss.step.tolist() == list(range(8))
     assert loss.value.tolist() == [1.0] * 3 + [2.0] * 5
 
@@ -170,12 +167,12 @@ def test_files_of_several_processes_are_merged_by_time(journal, tmp_path):
         for step in range(6):
             (journal, another)[step % 2].write("learner/loss", step=step, value=1.0)
             time.sleep(1e-4)  # so that no two have the same time
-    assert workflow.load_run(tmp_path).learner.loss.step.tolist() == list(range(6))
+    assert billow.load_run(tmp_path).learner.loss.step.tolist() == list(range(6))
 
 
 def test_a_folder_without_a_journal_is_refused(tmp_path):
     with pytest.raises(DataError, match="run folder"):
-        workflow.load_run(tmp_path)
+        billow.load_run(tmp_path)
 
 
 def test_importing_the_package_imports_nothing_heavy():

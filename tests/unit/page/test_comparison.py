@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.pages import write_run
 from workflow.cli.app import main
-from workflow.config.aliases import with_current_keys
 from workflow.page import comparison, run_scores
 from workflow.page.comparison import RunComparison
 from workflow.page.config_keys import read_keys
@@ -71,11 +70,6 @@ def test_keys_have_their_standard_spelling(tmp_path):
         "chain.0.use": "X",
         "chain.0.records": '["u", "v"]',
     }
-
-
-def test_keys_in_lists_are_respelled_too():
-    stored = {"faults": [{"node": "reducer"}], "loggers": [{"node": 1}]}
-    assert with_current_keys(stored) == {**stored, "faults": [{"actor": "reducer"}]}
 
 
 def test_overlaid_rollouts_say_which_run_diverges(tmp_path, monkeypatch):

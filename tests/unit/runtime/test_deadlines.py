@@ -1,6 +1,5 @@
 """The dispatcher's deadlines, under a clock that advances by a second per turn."""
 
-from pkgutil import resolve_name
 from types import SimpleNamespace
 
 import pytest
@@ -37,9 +36,7 @@ def test_a_deadline_can_leave_out_the_actors_earlier_calls(monkeypatch, once_beg
     assert (now, events) == (killed_s, ["stacks", "kill"])
 
 
-def test_only_the_released_class_takes_a_call_without_a_deadline():
+def test_a_call_needs_a_deadline():
     call = call_of("train")
     with pytest.raises(TypeError, match="within_s"):
         dispatcher.Dispatcher(None).expect(call, print, print)
-    inbox = resolve_name("workflow.inbox:Inbox")(host=None)
-    assert inbox.expect(call, print, print) in inbox

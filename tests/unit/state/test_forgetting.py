@@ -82,7 +82,7 @@ def test_the_matrix_goes_on_from_its_state():
 
 @pytest.mark.medium
 def test_a_run_tells_what_it_forgets_while_it_goes_on_and_at_its_end(run_small):
-    finished = run_small("held_out.windows=3", "held_out.evaluate_every=4", inline=True)
+    finished = run_small("validation.windows=3", "validation.evaluate_every=4", inline=True)
     found = finished.summary["forgetting"]
     assert found["windows"] == ["khi/14", "khi/34", "khi/54"], "every second of six"
     rows = np.array(found["losses"], dtype=float)
@@ -111,6 +111,6 @@ def test_a_run_tells_what_it_forgets_while_it_goes_on_and_at_its_end(run_small):
 
 @pytest.mark.medium
 def test_exams_change_nothing_in_training(run_small):
-    often = run_small("held_out.evaluate_every=1", inline=True, name="often")
-    never = run_small("held_out.evaluate_every=100000", inline=True, name="never")
+    often = run_small("validation.evaluate_every=1", inline=True, name="often")
+    never = run_small("validation.evaluate_every=100000", inline=True, name="never")
     assert often.summary["weights_digest"] == never.summary["weights_digest"]

@@ -157,4 +157,4 @@ def test_an_invalid_location_is_refused(tmp_path, location):
     index = json.loads((write(tmp_path, 1, replay([frame(0)])) / "frames.json").read_text())
     index["locations"] = dict.fromkeys(index["locations"], location)
     with pytest.raises((TypeError, ValueError)):
-        frame_files.read_locations(index, {})
+        frame_files.read_locations(index)

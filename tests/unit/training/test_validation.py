@@ -76,7 +76,7 @@ def test_the_driver_sends_raw_samples_in_few_calls(count):
         sample = Sample(stream="s", iteration=i, time_s=0.0, box=box, arrays=unrolled(i))
         validator.windows.add([sample])
     for step in range(60):
-        validator.watch(InlineExecutor(), learners, step, {})
+        validator.start_if_due(InlineExecutor(), learners, step, {})
     assert (learners.listed, normaliser.calls) == (1, 0)
     assert len(learners.calls) == min(count, WINDOWS) + 2  # baselines and rollouts
 

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from workflow import plugins
-from workflow.aliases import canonical_specs
 from workflow.config.loader import Config
 from workflow.state.checkpoint import BEST, REGULAR_BEST
 
@@ -44,7 +43,7 @@ def free_keys(settings: Mapping[str, Any]) -> set[str]:
 
 
 def _next_step(chain: Any) -> dict[str, Any]:
-    return next((spec for spec in canonical_specs(chain) if spec.get("use") == NEXT_STEP), {})
+    return next((spec for spec in chain if spec.get("use") == NEXT_STEP), {})
 
 
 def _steps(chain: Any) -> tuple[int, int]:

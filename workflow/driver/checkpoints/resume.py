@@ -26,23 +26,23 @@ from typing import Any
 
 from workflow import plugins
 from workflow.abilities import ragged
-from workflow.aliases import canonical_specs
 from workflow.arrays import stored
-from workflow.config.aliases import current_path, old_key
 from workflow.config.loader import Config, load_config
+from workflow.contract import DataContract
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
-from workflow.driver.checkpoints.upgrade import NO_TOTALS, before_any_data, read_upgraded
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
-from workflow.driver.planning.behaviour import Behaviour
-from workflow.driver.planning.plan import Plan, with_behaviour
+from workflow.driver.planning.earlier_choices import OWN_SCALE, STRIDED, with_earlier_choices
+from workflow.driver.planning.plan import Plan
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.reconcile import stream_generation as stream_generation
+from workflow.migrations.metadata import former_defaults
 from workflow.monitor import snapshot_folder
 from workflow.process.recipes import BatchRecipe, RawSamples
 from workflow.protocols import Normaliser
@@ -61,6 +61,7 @@ from workflow.state.checkpoint import (
     read_checkpoint,
     read_metadata,
     read_newest_valid,
+    read_resume_state,
     resume_base,
     retire_checkpoints,
 )
@@ -68,7 +69,6 @@ from workflow.state.frame_files import LostSource
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
-from workflow.state.source_facts import stored_contract
 from workflow.streams.files.queue import last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
 from workflow.training.protocols import ModelTrainer
@@ -93,16 +93,7 @@ FREE = (  # keys of `replay` that may change
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 UNSAVED = "its frames were not saved, because of replay.checkpoint_budget"
 WENT_BY = "sent while no run was reading the stream"
-# Field values that select the behaviour of checkpoints written before the field existed.
-FORMER = (
-    ("keep_statistics", False),
-    ("by", "uniform"),
-    ("outlier", None),
-    ("float64", True),
-    ("ascending", False),
-)
-RULES = "rules"  # key of the fixed settings; see `Behaviour`
-FLOOR = "transforms.normaliser.floor"
+NO_TOTALS = {"wall_s": 0.0, "restarts": 0, "damaged_frames": 0, "stage_s": {}}
 SAMPLES = ("replay/", "batches/", "held_out/data/")  # prefixes of a checkpoint's arrays
 
 
@@ -176,10 +167,26 @@ def read(path: Path) -> LoadedCheckpoint:
     if INCOMPLETE in facts and base is None:
         rest = before_any_data(facts["kept"]["source.name"])
     else:
-        rest = read_upgraded(base or path)
+        rest = read_resume_state(base or path)
     return LoadedCheckpoint(
         path=path, state=state, moments=moments, facts=facts, rest=rest, base=base
     )
+
+
+def before_any_data(stream: str) -> ResumeState:
+    """Return the state of a run of which only the weights were saved."""
+    position = {
+        "stream": stream,
+        "after": -1,
+        "ahead": [],
+        "recent": [],
+        "iterations": 0,
+        "fingerprint": [],
+        "held_out": HeldOutSelector(0).state(ahead=0),
+        "read_s": 0,
+        "compute_s": 0,
+    }
+    return ResumeState(plain={"position": position, "journal": 0, "unnumbered": [], **NO_TOTALS})
 
 
 def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
@@ -264,12 +271,12 @@ def _set_recordings_aside(folder: Path) -> None:
 
 
 def fixed_settings(plan: Plan) -> dict[str, Any]:
-    """Return the settings that must not change on resume, as JSON values by their stored keys."""
+    """Return the settings that must not change on resume, as JSON values."""
     config = plan.config
     layout = plan.config.source.layout
     replay = config.replay.model_dump(mode="json", exclude={*FREE})
     replay["micro_batches"] = config.parts
-    if not replay["augment"]:  # earlier releases lack it
+    if not replay["augment"]:
         del replay["augment"]
     sums = {
         "reducer.compression": describe_plugin(plan.compression),
@@ -279,7 +286,8 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
         **design_settings(config),
         **({"validation.data": "set"} if config.validation.data else {}),  # its files may move
-        RULES: plan.behaviour.rules,
+        **({} if plan.scores_on_own_scale else {OWN_SCALE: False}),
+        **({STRIDED: True} if plan.holds_out_strided else {}),
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
@@ -290,7 +298,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
             if not isinstance(stage, chains.FieldCheck)
         ],
         "transforms.normaliser": describe_plugin(plan.normaliser),
-        "replay": {old_key("replay", key): value for key, value in replay.items()},
+        "replay": replay,
         "learners.model": describe_plugin(plan.model),
         "learners.optimizer": {"use": describe_plugin(unwrap_optimizer(plan.optimizer))["use"]},
     }
@@ -309,10 +317,10 @@ def describe_plugin(plugin: Any) -> Any:
 
 
 def as_begun(plan: Plan, facts: Mapping[str, Any]) -> Plan:
-    """Return the plan that continues a checkpoint: with its contract, and under its rules."""
-    plan = with_behaviour(plan, Behaviour(facts["kept"].get(RULES, 1)))
+    """Return the plan that continues a checkpoint: with its contract and its choices."""
+    plan = with_earlier_choices(plan, facts["kept"])
     plan = plan.with_auto_steps(facts.get("auto_steps"))
-    return dataclasses.replace(plan, contract=stored_contract(facts))
+    return dataclasses.replace(plan, contract=DataContract.from_stored(facts))
 
 
 def has_unfit_samples(plan: Plan, saved: LoadedCheckpoint) -> bool:
@@ -367,11 +375,10 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
             f"limits.max_steps is {limit}, but {saved.path} already has {step} training steps. "
             f"The run has finished. To train on, raise the limit: {command}"
         )
-    was = dict(flatten_settings(canonical_specs(saved.facts["kept"])))
-    now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
+    was = dict(flatten_settings(saved.facts["kept"]))
+    now = dict(flatten_settings(json.loads(json.dumps(fixed_settings(plan)))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
     free |= {"reducer.count"} - now.keys()
-    free.add(RULES)  # the plan has those of the checkpoint
     ensemble = plan.config.source.ensemble
     if not (ensemble and ensemble.is_steered and has_unfit_samples(plan, saved)):
         # A steered design would not draw its members again.
@@ -382,13 +389,10 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         for field in _default_fields(plugin, where):
             if not _keys_under(field, was):  # the field is newer than the checkpoint
                 free |= _keys_under(field, now)
-    free |= {key for key in now.keys() - was.keys() if (key.rpartition(".")[2], now[key]) in FORMER}
-    if (was.get(FLOOR), now.get(FLOOR)) == (1e-30, 1e-150):  # the default of earlier releases
-        free.add(FLOOR)
+    free |= former_defaults(was, now)
     missing = "<not set>"
     wrong = [
-        f"{current_path(key)} is {now.get(key, missing)!r}, but the checkpoint has "
-        f"{was.get(key, missing)!r}."
+        f"{key} is {now.get(key, missing)!r}, but the checkpoint has {was.get(key, missing)!r}."
         for key in {**was, **now}
         if not (key in free or key.endswith(".device"))
         and was.get(key, missing) != now.get(key, missing)

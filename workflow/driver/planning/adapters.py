@@ -13,7 +13,6 @@ from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import wants_context
 from workflow.abilities.transform_abilities import AdaptsToRanges, augments, supports
-from workflow.aliases.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
@@ -56,7 +55,7 @@ def build_optimizer(config: LearnersConfig) -> Any:
         optimizer = from_config(config.optimizer, where)
     else:
         optimizer = plugins.build(config.optimizer, where)
-    if batch_size_method(optimizer) is None or not hasattr(optimizer, "build"):
+    if not hasattr(optimizer, "for_batch_size") or not hasattr(optimizer, "build"):
         raise ConfigError(
             f"{where}: {type(optimizer).__name__} does not implement Optimizer. See "
             "learners/protocols.py."

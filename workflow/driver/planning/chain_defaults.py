@@ -20,10 +20,8 @@ from workflow.abilities.transform_abilities import (
     supports,
 )
 from workflow.arrays.stored import LARGE_BYTES
-from workflow.config.aliases import current_path
 from workflow.config.loader import Config
 from workflow.driver.planning.adapters import build_augmentation
-from workflow.driver.planning.behaviour import Behaviour
 from workflow.driver.planning.pretrained import with_fields
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
@@ -50,7 +48,7 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
         if not supports(stage, HasDefaults):
             continue
         for key, value in stage.defaults(chain).items():
-            section, field = current_path(key).split(".")
+            section, field = key.split(".")
             if section != "validation" or holds_out_frames:
                 config = _with_default(config, section, field, value)
     windows = chains.time_windows(chain)
@@ -171,11 +169,7 @@ def check_rollouts(
 
 
 def build_sampler(
-    config: Config,
-    model: Any,
-    normaliser: Normaliser | None,
-    chain: Sequence[Transform],
-    behaviour: Behaviour = Behaviour(),  # noqa: B008
+    config: Config, model: Any, normaliser: Normaliser | None, chain: Sequence[Transform]
 ) -> Sampler | None:
     """Return what replay builds batches with, if not whole samples. Raises ConfigError."""
     stages = (stage for stage in chain if supports(stage, SamplesBatches))
@@ -194,7 +188,7 @@ def build_sampler(
             normaliser=normaliser,
             history=windows.history if windows else 0,
             meshes=chains.has_mesh(chain),
-            traits=model.traits() if skips_rims and behaviour.patches_of_domain else None,
+            traits=model.traits() if skips_rims else None,
             repeated=ModelAttributes(model).repeated or (),
             has_states=autoregressive_stage(chain) is not None,
         )

@@ -20,11 +20,10 @@ from workflow import plugins
 from workflow.abilities import ragged
 from workflow.abilities.model_abilities import supports
 from workflow.abilities.transform_abilities import Sampler
-from workflow.aliases.keywords import batch_size_method
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.plans import LinkCosts
-from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
+from workflow.averaging.traits import Division, RuleTraits
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
@@ -32,7 +31,6 @@ from workflow.contract import DataContract
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.planning.assumptions import assumptions_of
-from workflow.driver.planning.behaviour import Behaviour
 from workflow.driver.planning.chain_defaults import (
     build_model,
     build_sampler,
@@ -40,7 +38,7 @@ from workflow.driver.planning.chain_defaults import (
     with_chain_defaults,
     with_source_defaults,
 )
-from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields
+from workflow.driver.planning.pretrained import adapt_to_pretrained
 from workflow.driver.planning.recipe import with_learning_rate, with_threads
 from workflow.driver.planning.rules import RULES, build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length, with_step_limit
@@ -132,7 +130,8 @@ class Plan:
     pretrained: Mapping[str, Any] | None = None  # see `Pretrained.source`
     code: Mapping[str, Any] = field(default_factory=dict)  # digests of the user's plug-ins
     contract: DataContract | None = None  # of the run that is resumed
-    behaviour: Behaviour = field(default_factory=Behaviour)  # with which the run began
+    scores_on_own_scale: bool = True  # otherwise the validation loss has that of the statistics
+    holds_out_strided: bool = False  # the second of every group of trajectories
     reordered: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # see `SourceSchema`
     length: RunLength = field(default_factory=RunLength)
     auto_steps: int | None = None  # of a schedule whose length was `auto`
@@ -216,8 +215,6 @@ class Plan:
     @property
     def division(self) -> Division:
         """How several reducers share the work of a step."""
-        if isinstance(self.reducer, SelfDividingReducer):
-            return Division.UNDIVIDED
         if self.config.reducer.use and self.config.reducer.count > 1:
             return Division.FIXED_CHUNKS
         return Division.ANY_CHUNK
@@ -386,30 +383,6 @@ def _plan(config: Config) -> Plan:
     return built.with_auto_steps(auto_steps)
 
 
-def with_behaviour(built: Plan, behaviour: Behaviour) -> Plan:
-    """Return the plan of a run that began with this behaviour."""
-    config = built.config
-    if not behaviour.recent_buffer_grows:
-        replay = config.replay.model_copy(update={"recent": config.replay.least_recent})
-        config = config.model_copy(update={"replay": replay})
-    built = replace(built, behaviour=behaviour, config=config)
-    if config.replay.augment and not behaviour.patches_of_domain:
-        sampler = build_sampler(config, built.model, built.normaliser, built.chain, behaviour)
-        built = replace(built, sampler=sampler)
-    if not behaviour.keeps_pretrained_statistics:
-        built = _with_own_statistics(built)
-    if not behaviour.inner_changes:
-        built = replace(built, model=with_fields(built.model, inner_changes=False))
-    return built
-
-
-def _with_own_statistics(built: Plan) -> Plan:
-    config = built.config
-    normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
-    own = adapt_to_pretrained(build_model(config, built.chain), normaliser, by_default=False)
-    return replace(built, model=own.model, normaliser=own.normaliser, moments=own.moments)
-
-
 def _check_average(config: Config, learner: Any) -> None:
     if config.learners.ema is None:
         return
@@ -452,7 +425,7 @@ def _optimizer(config: Config, gradients: int) -> Any:
     """Build the optimizer, scaled for the total batch size of a training step."""
     optimizer = build_optimizer(config.learners)
     batch_size = min(config.parts, gradients) * config.replay.batch_size
-    return batch_size_method(optimizer)(batch_size)
+    return optimizer.for_batch_size(batch_size)
 
 
 def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:

@@ -40,15 +40,12 @@ class Pretrained:
     source: Mapping[str, Any] | None = None
 
 
-def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True) -> Pretrained:
-    """Take over the statistics and the constants of a model's `init_from`, if it has one.
-
-    Without `by_default`, only `keep_statistics: true` has an effect, as in earlier releases.
-    """
+def adapt_to_pretrained(model: Any, normaliser: Any) -> Pretrained:
+    """Take over the statistics and the constants of a model's `init_from`, if it has one."""
     path = ModelAttributes(model).init_from
     asked = model.keep_statistics if supports(model, KeepsStatistics) else None
     source = None
-    if path and by_default:
+    if path:
         from learners.replica.pretrained import pretrained_facts
 
         source = pretrained_facts(path)
@@ -60,7 +57,7 @@ def adapt_to_pretrained(model: Any, normaliser: Any, *, by_default: bool = True)
         wants_them = ModelAttributes(model).init_strict if asked is None else asked
         if fixed and wants_them and getattr(normaliser, "fixed", None) == {}:
             normaliser = dataclasses.replace(normaliser, fixed=fixed)
-    elif path and by_default and asked is None:
+    elif path and asked is None:
         _warn_of_other_function(model, normaliser)
     keeps = asked
     if keeps is None:

@@ -43,7 +43,7 @@ def _completed(spec: Any, max_byzantine: int) -> Any:
     kind = plugins.load(spec["use"], "reducer.rule.use")
     if isinstance(kind, type) and dataclasses.is_dataclass(kind) and not spec.keys() & TOLERANCES:
         names = {field.name for field in dataclasses.fields(kind) if field.init}
-        completed |= dict.fromkeys(names & TOLERANCES, max_byzantine)
+        completed |= dict.fromkeys(names.intersection(TOLERANCES), max_byzantine)
     return completed
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 
 from workflow.averaging import Averaging, Cheapest, Direct
-from workflow.averaging.traits import RuleTraits, SelfDividingReducer, reduces_by_column
+from workflow.averaging.traits import RuleTraits, reduces_by_column
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Rule
@@ -49,7 +49,7 @@ def why_reducers(config: Config, rule: Rule) -> str:
 def check_sharded_reducer(config: Config, reducer: Any, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if a `reducer.use` class cannot share its work among several reducers."""
     asked = config.reducer
-    if asked.use is None or asked.count == 1 or isinstance(reducer, SelfDividingReducer):
+    if asked.use is None or asked.count == 1:
         return
     problem = ""
     if not (reduces_by_column(reducer) and isinstance(reducer, CheckpointedReducer)):

@@ -153,8 +153,8 @@ class _BaseSource:
         self._validate_every = plan.config.validation.every
         self._layout = self._source.layout
         if self._layout is not None:
-            strided = not plan.behaviour.varies_held_out_trajectory
-            self._layout = self._layout.expecting(plan.contract or DataContract(), strided=strided)
+            contract = plan.contract or DataContract()
+            self._layout = self._layout.expecting(contract, strided=plan.holds_out_strided)
         self.first = first
         self.epoch = first - 1
         self.patience_s = self._source.stream.open_timeout_s

@@ -321,7 +321,7 @@ def _members(config: Config) -> Generator[Layout]:
 
 def source_config(header: Mapping[str, Any], name: str = "") -> Config:
     """Return what an export keeps of its run's config: the seed, the tiles and the layout."""
-    layout = SourceLayout.from_stored(header["layout"]) if header.get("layout") else None
+    layout = SourceLayout.model_validate(header["layout"]) if header.get("layout") else None
     source = SourceConfig.model_construct(tiles=header.get("tiles") or {}, layout=layout)
     known: dict[str, Any] = {"name": name, "seed": int(header.get("seed", 0)), "source": source}
     return Config.model_construct(**known)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.errors import ConfigError, DataError
+from workflow.errors import ConfigError
 from workflow.streams.files.engines import (
     ENDINGS,
     FORMATS,
@@ -84,23 +84,6 @@ def find_series(folder: Path, engine: str | None, depth: int) -> list[Path]:
 def is_series(path: Path) -> bool:
     """Return whether a resolved source is a pattern with %T or a glob."""
     return bool(PATTERN.search(path.name)) or is_glob(path)
-
-
-def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
-    """List a file-based series in iteration order; return None for a single file.
-
-    Raises:
-        ConfigError: The source is ambiguous, or its folder does not exist.
-        DataError: No file matches the pattern.
-    """
-    path = resolve_source(path, engine)
-    if not is_series(path):
-        return None
-    if not path.parent.is_dir() and not is_glob(path):
-        raise ConfigError(f"{path}: the folder {path.parent} does not exist. Check the path.")
-    if not (files := numbered_files(path)):
-        raise DataError(f"{path}: no files in {path.parent} match this pattern.")
-    return list(files.values())
 
 
 def numbered_files(pattern: Path) -> dict[int, Path]:

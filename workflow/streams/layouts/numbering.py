@@ -85,7 +85,7 @@ class Numbering:
     Args:
         validate_every: One in this many trajectories is held out.
         live: Readers may join late, so numbers must not depend on earlier outputs.
-        strided: Hold out the second of each group, as runs of earlier releases did.
+        strided: Hold out the second of each group.
         is_dated: False for a model that knows no dates. Each trajectory then keeps its first.
     """
 

@@ -190,11 +190,6 @@ class SourceLayout(_Section):
         """Return the JSON values that checkpoints and exports keep."""
         return self.model_dump(mode="json", exclude_defaults=True) | {"ascending": self.ascending}
 
-    @classmethod
-    def from_stored(cls, values: Mapping[str, Any]) -> SourceLayout:
-        """Invert `to_stored`. Models of releases without `ascending` saw the stored order."""
-        return cls.model_validate({"ascending": False, **values})
-
     def arrays(self) -> Iterator[ArraySpec]:
         """Yield the fields and the records of points."""
         yield from self.fields.values()

@@ -112,8 +112,6 @@ class Trust:
     def _roles_of_reducers(self, nodes: Sequence[ActorHandle], traced: bool) -> Roles | None:
         division = self._reducers.division
         ranks = tuple(rank for rank, node in enumerate(nodes) if node.kind == "reducer")
-        if division is Division.UNDIVIDED:
-            ranks = ranks[: self._copies]
         owners = self._reducers.chunk_owners(nodes) if division is Division.FIXED_CHUNKS else ()
         fewest = min(map(len, owners), default=len(ranks))
         if fewest < majority(self._copies):

@@ -58,7 +58,6 @@ class BatchScheduler:
         driver: The run's shared services.
         pacing: Counts the samples, and the steps that they call for.
         normaliser: Merges the statistics of the inserted samples.
-        steady: See `BatchStatistics`.
         start: Starts the server with a given name, which is that of its first shard.
         prepare: The number of steps that are always drawn ahead.
         last_step: Nothing is inserted once so many steps are drawn. The validation samples of a run
@@ -88,7 +87,6 @@ class BatchScheduler:
         normaliser: Normaliser | None,
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
-        steady: bool = True,
         last_step: float = math.inf,
         lag: int = 0,
         on_loss: LossListener | None = None,
@@ -109,7 +107,7 @@ class BatchScheduler:
         self._on_insert = on_insert
         self._on_output = on_output
         self.pacing = pacing
-        self.statistics = BatchStatistics(normaliser, steady=steady)
+        self.statistics = BatchStatistics(normaliser)
         self.held_out: list[list[Any]] = []
         self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self.resting = 0

@@ -23,16 +23,14 @@ class BatchStatistics:
 
     Args:
         normaliser: Without one, all moments are empty.
-        steady: Whether batches keep the means of earlier ones, if the normaliser offers that.
 
     Attributes:
         running: Those of all inserted samples.
         trained: Those of the last finished step; empty before the first.
     """
 
-    def __init__(self, normaliser: Normaliser | None, *, steady: bool) -> None:
+    def __init__(self, normaliser: Normaliser | None) -> None:
         self._normaliser = normaliser
-        self._steady = steady
         self.running: Moments = {}
         self.trained: Moments = {}
         self._drawn: Moments = {}  # those of the newest batch
@@ -52,7 +50,7 @@ class BatchStatistics:
         """Return the moments for batches that are drawn now."""
         if self._has_news:
             self._has_news = False
-            if self._steady and self._drawn and supports(self._normaliser, KeepsSteady):
+            if self._drawn and supports(self._normaliser, KeepsSteady):
                 self._drawn = self._normaliser.steady(self._drawn, self.running)
             else:
                 self._drawn = self.running

@@ -82,8 +82,7 @@ class HeldOutWindows:
     `ragged` samples are joined instead of stacked; see `abilities.ragged`. `history` is the number
     of input frames of a time window. For `model` and `converts`, see `ScoreScale`. A network gets
     `batch_size` samples at once, and a learner up to `gathered`. `cut` gives a held-out sample the
-    size of a training sample. Unless iterations are `preselected`, they are thinned like members.
-    `whole` keeps a few of them uncut.
+    size of a training sample. `whole` keeps a few of them uncut.
     """
 
     def __init__(
@@ -99,7 +98,6 @@ class HeldOutWindows:
         batch_size: int = EVALUATION_SAMPLES,
         gathered: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
-        preselected: bool = False,
         whole: WholeOutputs | None = None,
     ) -> None:
         self.whole = whole
@@ -112,7 +110,6 @@ class HeldOutWindows:
         self.scale = ScoreScale(normaliser, model, history, converts=converts)
         self._gathered = gathered
         self._cut = cut
-        self._preselected = preselected
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride = 1  # one in so many held-out iterations becomes a window
         self._offered = 0  # held-out iterations so far
@@ -160,11 +157,11 @@ class HeldOutWindows:
 
     def _limit_windows(self, *, of_members: bool) -> None:
         while len(self._windows) > self._limit:
-            if self._preselected and not of_members:
-                del self._windows[_most_redundant(self._windows)]
-            else:
+            if of_members:
                 self._windows = self._windows[::2]
                 self._stride *= 2
+            else:
+                del self._windows[_most_redundant(self._windows)]
         if of_members:
             self._windows = [self._thinned(window) for window in self._windows]
 
@@ -253,8 +250,6 @@ class HeldOutWindows:
         if nodes_lost != self._nodes_lost:
             self._nodes_lost = nodes_lost
             self.discard_lost()
-
-    collect = fetch_new  # the released name, which also takes its old keywords
 
     def discard_lost(self) -> None:
         """Remove the samples whose stored frames are gone."""
@@ -490,7 +485,7 @@ def _placed(sample: Sample, place: Sequence[Any]) -> Sample:
 
 def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:
     stream, iteration, time_s, (index, offset, extent, host, particles), *of = about
-    known = dict(zip(("index", "step", "iteration"), of, strict=False))  # the last since format 9
+    known = dict(zip(("index", "step", "iteration"), of, strict=False))
     member = Member(**known, held_out=True) if of else None
     box = Box(
         index=index, offset=tuple(offset), extent=tuple(extent), host=host, particles=particles

@@ -100,7 +100,6 @@ class Validator:
         converts: Whether to take the loss on the scale of the validation samples.
         batch_size: That of training.
         cut: Gives a held-out sample the size of a training sample.
-        preselected: See `HeldOutWindows`.
         cuts_domain: Whether `cut` makes patches for a model of the whole domain.
 
     Attributes:
@@ -131,7 +130,6 @@ class Validator:
         converts: bool = True,
         batch_size: int = EVALUATION_SAMPLES,
         cut: Callable[[Sample], Sample] | None = None,
-        preselected: bool = False,
         cuts_domain: bool = False,
     ) -> None:
         self._config = config
@@ -152,7 +150,6 @@ class Validator:
             batch_size=batch_size,
             gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
             cut=cut,
-            preselected=preselected,
             whole=whole if cuts_domain and self._rolls_out else None,
         )
         if ragged:  # previews and baselines need samples that can be stacked
@@ -209,8 +206,6 @@ class Validator:
         calls = share_losses(executor, learners, nodes, request, take=self._recorder(step, moments))
         self._request_extras(executor, learners, nodes[0], step, moments)
         return calls
-
-    watch = start_if_due  # the released name, which also takes its old keywords
 
     def _request_extras(
         self,

@@ -76,7 +76,7 @@ def test_calibration_lowers_the_deviation_on_held_out_samples(network, inputs, o
         loaded, report = case.export(out, calibration_steps=steps, **options)
         deviations.append(relative(loaded.predict(case.held_out)["target"], expected))
     assert deviations[1] < 0.85 * deviations[0]
-    printed = report.table["held-out error, target (MSE)"]
+    printed = report.table["error in the network's units, target (MSE)"]
     assert printed["exported"] == pytest.approx(loaded.losses(case.held_out)["total"], 1e-4)
     assert printed["original"] == pytest.approx(case.original.losses(case.held_out)["total"], 1e-4)
 

@@ -23,7 +23,9 @@ SHAPES = {"mlp": (), "convolutions": ((48, 9, 8), (2, 6, 10)), "Sequence": ((3, 
 def test_cloud_models_take_any_number_of_rows_and_points(use, tmp_path):
     case = Case({"use": f"learners.{use}", **(SPECTRA if use in INVERSIONS else {})})
     loaded, report = case.export(tmp_path / "m.onnx")
-    assert ("held-out error, draws in torch (W1)" in report.table) == (use in INVERSIONS)
+    assert ("error in the network's units, draws in torch (W1)" in report.table) == (
+        use in INVERSIONS
+    )
     assert loaded.about["onnx"]["inputs"] == {"particles": [None, 6]}
     clouds = {"particles": case.held_out["particles"][:3, :23].copy()}
     assert relative(loaded.reconstruct(clouds), case.original.reconstruct(clouds)) < 1e-3

@@ -21,7 +21,6 @@ from learners.reducers.rules import Mean
 from learners.state.layout import FlatLayout
 from workflow.averaging.blocks import Block, Checks, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
-from workflow.compat.adapters.on_device import DeviceAllReduce
 from workflow.types import Batch
 
 
@@ -257,20 +256,6 @@ def test_a_gradient_that_is_wrong_only_once_is_still_attributed(monkeypatch, fac
         reports = train_block(group, range(1, 6), Checks(gradients=True))
     for report in reports:
         assert (len(report.steps), [rank for rank, _ in report.objection.norms]) == (2, [1])
-
-
-def test_the_released_device_all_reduce_still_takes_the_mean():
-    inputs = [Contribution(str(rank), rank, (rank,)) for rank in range(2)]
-
-    def mean(transport):
-        rank = transport.group.rank
-        reduction = DeviceAllReduce(transport, Mean(), size=5, parameters=5, voting=False)
-        reduction.prepare(Block(number=0, steps={}, aggregators=(0, 1), replicas=1, timeout_s=60))
-        reduction.begin(1, inputs, {str(rank): torch.full((5,), 1.0 + rank)})
-        return reduction.finish(StepReport()).tolist()
-
-    with local_group("gloo", 2) as transports:
-        assert together(mean, transports) == [[1.5] * 5] * 2
 
 
 def test_buckets_follow_the_order_of_arrival():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from scipy.spatial.distance import cdist
 
 from learners.attacks import Constant, GaussianNoise, SignFlip
 from learners.collusion import (
@@ -28,7 +29,6 @@ from learners.reducers import (
     median,
 )
 from learners.reducers.bounds import guarantee
-from learners.reducers.pairwise import squared_distances
 from workflow.errors import DataError
 
 ATTACKS = [
@@ -104,27 +104,27 @@ def test_no_lie_breaks_the_promise(attack, k, max_byzantine):
             error, spread = error_and_spread(rule, x, max_byzantine)
             assert error <= rule.kappa(k, max_byzantine) * spread * (1 + 1e-5), rule
             if rule not in (median, geometric_median):  # they reckon with any minority
-                logged = guarantee(rule, squared_distances(x))
+                logged = guarantee(rule, cdist(x, x, "sqeuclidean"))
                 assert error**0.5 <= logged["bound"] * (1 + 1e-5), rule
 
 
 def test_the_promise_is_logged_with_what_was_measured():
     x = np.concatenate([honest(7, 50), np.full((2, 50), 1e6, np.float32)])
-    said = guarantee(TrimmedMean(trim=2), squared_distances(x))
+    said = guarantee(TrimmedMean(trim=2), cdist(x, x, "sqeuclidean"))
     _, spread = error_and_spread(mean, x, 2)
     assert said["spread"] == pytest.approx(spread, rel=1e-6)
     assert said["likely"] == pytest.approx((3.36 * spread) ** 0.5, rel=1e-6)
     assert said["bound"] > 1e6
     assert (said["rule"], said["offers"], said["liars"]) == ("TrimmedMean(trim=2)", 9, 2)
-    assert guarantee(mean, squared_distances(x))["bound"] is None
-    assert guarantee(median, squared_distances(x))["liars"] == 4  # any minority
+    assert guarantee(mean, cdist(x, x, "sqeuclidean"))["bound"] is None
+    assert guarantee(median, cdist(x, x, "sqeuclidean"))["liars"] == 4  # any minority
 
 
 def test_lies_that_mimic_an_offer_do_not_shrink_what_is_promised():
     x = np.array([[-1.0], [0.0], [10.0], [10.0], [10.0]], np.float32)
     for rule in (TrimmedMean(trim=2), median, MultiKrum(max_byzantine=2)):
         error, _ = error_and_spread(rule, x, 2)
-        said = guarantee(rule, squared_distances(x))
+        said = guarantee(rule, cdist(x, x, "sqeuclidean"))
         assert said["likely"] == 0
         assert error**0.5 <= said["bound"]
 

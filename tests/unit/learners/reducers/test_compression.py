@@ -6,11 +6,15 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from learners.reducers.averager import Averager
 
-from learners.reducers.compression import HardThreshold, split_chunks, sum_chunks, to_dense
+from learners.reducers.compression import (
+    HardThreshold,
+    sparsify,
+    split_chunks,
+    sum_chunks,
+    to_dense,
+)
 from workflow.errors import ConfigError
-from workflow.types import Gradient
 
 
 @given(st.integers(1, 200), st.floats(0.01, 1), st.integers(1, 5), st.integers(0, 99))
@@ -49,22 +53,17 @@ def descend(compression, *, forget=False):
     rng = np.random.default_rng(0)
     target, steepness = rng.standard_normal(500), 10 ** rng.uniform(-1.5, 0, 500)
     weights = np.zeros(500, dtype=np.float32)
-    averager, memories = Averager(compression=compression), [{}, {}]
+    memories = [{}, {}]
     for step in range(800):
         sums = []
         for share, memory in enumerate(memories):
             noise = rng.standard_normal(500) / 100
             values = ((weights - target) * steepness + noise).astype(np.float32)
-            offer = Gradient(
-                learner="a", step=step, part=0, values=values, sample_keys=(), digest=""
+            sent, _, memories[share] = sparsify(
+                compression, values, {} if forget else memory, step=step
             )
-            _, piece, memories[share] = averager.collect(
-                step, [offer], ["a"], ["a"], 500, 1, {} if forget else memory
-            )
-            sums.append(piece)
-        about = {"used": ["a", "b"], "heard": [], "missing": [], "suspects": {}}
-        _, update = averager.conclude(step, about, [averager.add(sums)[1]])
-        weights -= np.float32(0.1) * update.values
+            sums.append(sent)
+        weights -= np.float32(0.1) * np.mean(sums, axis=0)
     return np.linalg.norm(weights - target)
 
 

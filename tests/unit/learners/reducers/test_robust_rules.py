@@ -6,14 +6,12 @@ from itertools import combinations
 
 import numpy as np
 import pytest
-from learners.reducers.averager import Averager
 
 from learners.reducers import (
     AdaptiveClipping,
     Bucketing,
     Bulyan,
     CentredClipping,
-    GeometricMedian,
     Krum,
     MeanAroundMedian,
     MinimumDiameter,
@@ -24,7 +22,6 @@ from learners.reducers import (
     mean,
     median,
 )
-from learners.reducers.pairwise import squared_distances
 from workflow.errors import ConfigError, DataError
 
 SIZES = [(5, 1), (9, 2), (11, 2), (15, 3)]
@@ -46,14 +43,6 @@ def closest_to_median(x, keep):
 
 def scores(squared, max_byzantine):
     return np.sort(squared, axis=1)[:, : len(squared) - max_byzantine].sum(axis=1)
-
-
-@pytest.mark.parametrize("shift", [0.0, 1e3])
-def test_distances_are_those_of_the_differences(shift):
-    x = gradients(7, shift=shift)
-    x[3] = x[2]
-    x[4] = np.nextafter(x[5], np.float32(np.inf))  # apart by one bit in each value
-    assert np.allclose(squared_distances(x), distances(x), rtol=1e-6, atol=0)
 
 
 @pytest.mark.parametrize(("k", "max_byzantine"), [*SIZES, (6, 2), (8, 0)])
@@ -178,27 +167,3 @@ def test_settings_without_sense_are_refused():
 
 
 # ---------------------------------------------------------------- several reducers
-
-
-@pytest.mark.parametrize("longest", [1.0, 1e9, 1e15])
-@pytest.mark.parametrize(
-    "rule",
-    [
-        GeometricMedian(),
-        CentredClipping(),
-        Krum(max_byzantine=2),
-        MultiKrum(max_byzantine=2),
-        MinimumDiameter(max_byzantine=2),
-    ],
-)
-def test_weights_follow_from_products_that_were_added_up_piece_by_piece(rule, longest):
-    """Each piece as seen from its median: however far a lie is, it costs others no digit."""
-    x = np.random.default_rng(3).standard_normal((9, 3000), dtype=np.float32)
-    x[0] *= longest
-    x[5] += 3
-    pieces = np.array_split(x, 4, axis=1)
-    nodes = [Averager(rule=rule) for _ in pieces]
-    products = [n.compare([p[:4], p[4:]])[1] for n, p in zip(nodes, pieces, strict=True)]
-    made = [n.weigh([p], products, 0)[1] for n, p in zip(nodes, pieces, strict=True)]
-    np.testing.assert_allclose(np.concatenate(made), rule(x), atol=1e-5)
-    assert "needs more than" in str(Averager(rule=Krum(max_byzantine=9)).weigh([x], products, 0)[1])

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-import warnings
 import weakref
-from collections import Counter
 from collections.abc import Collection, Iterator
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-import cfgrib
 import numpy as np
 import xarray
 from cfgrib.xarray_store import raw_open_datasets
 
 from workflow.errors import ConfigError
+from workflow.migrations.grib_names import datasets_by_prefix
 from workflow.streams.layouts.grib.quantities import UNDEFINED, quantities
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.xarray_store import Variables, XarrayStore, variables_of
@@ -41,7 +39,7 @@ class GribStore(XarrayStore):
         index = tempfile.mkdtemp()  # none is written beside the data
         self._remove_index = weakref.finalize(self, shutil.rmtree, index, ignore_errors=True)
         self._options = {"indexpath": f"{index}/{{short_hash}}", "errors": "raise"}
-        self._first_variant: dict[str, str] = {}  # what earlier releases read under a shared name
+        self._first_variant: dict[str, str] = {}  # of the fields that share a name
         fields = self._open_fields(START, STEP)
         if _follow_valid_time(fields.values()):
             fields = self._open_fields(VALID)
@@ -108,24 +106,13 @@ class GribStore(XarrayStore):
     def _find(self, name: str) -> tuple[Any, tuple[str, ...]]:
         name = self._current(name)
         is_current = name in self._variables or name.count("/") > 1
-        return super()._find(name) if is_current else self._released.get(name, (None, ()))
+        return super()._find(name) if is_current else self._by_stored_name.get(name, (None, ()))
 
     @cached_property
-    def _released(self) -> Variables:
-        """The variables by their names in earlier releases, which counted cfgrib's datasets."""
-        arguments: dict[str, Any] = {"backend_kwargs": self._options, "decode_cf": False}
-        with warnings.catch_warnings(action="ignore"):  # about future defaults
-            try:
-                return variables_of(cfgrib.open_dataset(str(self._path), **arguments))
-            except cfgrib.DatasetBuildError:
-                datasets = cfgrib.open_datasets(str(self._path), **arguments)
+    def _by_stored_name(self) -> Variables:
         found: Variables = {}
-        counts = Counter[str]()
-        for dataset in datasets:
-            levels = (one.attrs.get("GRIB_typeOfLevel") for one in dataset.variables.values())
-            level = next(filter(None, levels), "other")
-            found |= variables_of(dataset, f"{level}{'_' * counts[level]}/")
-            counts[level] += 1
+        for prefix, dataset in datasets_by_prefix(self._path, self._options):
+            found |= variables_of(dataset, prefix)
         return {
             name: one for name, one in found.items() if one[0].attrs.get("GRIB_gridType") != "sh"
         }

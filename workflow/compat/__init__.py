@@ -1,1 +1,0 @@
-"""Released classes that no run needs. Their old paths lead here through `workflow.aliases`."""

@@ -1,1 +1,0 @@
-"""The released aggregators, as constructors of `ActorAggregator`, and their helpers."""
