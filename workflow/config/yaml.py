@@ -6,10 +6,10 @@ people type: 0200 as octal, 1:30 as 90, 2026-01-01 as a date and 1e4 as text.
 
 from __future__ import annotations
 
-import codecs
 import dataclasses
 import datetime
 import enum
+import json
 import os
 import re
 from collections.abc import Mapping
@@ -154,22 +154,13 @@ def read_text(path: Path) -> str:
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: {_TOO_LARGE}")
     try:
-        return data.decode(_encoding(data))
+        return data.decode(json.detect_encoding(data))  # YAML has the same rule
     except UnicodeDecodeError as e:
         line = data.count(b"\n", 0, e.start) + 1
         raise ConfigError(
             f"{path}, line {line}: cannot read the config: invalid {e.encoding.upper()} text. "
             "Save the file as UTF-8."
         ) from e
-
-
-def _encoding(data: bytes) -> str:
-    """Detect the encoding from the byte order mark, or the zero bytes of the first character."""
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    return {0: "utf-16-be", 1: "utf-16-le"}.get(data.find(0, 0, 2), "utf-8-sig")
 
 
 def load_yaml(text: str, source: str, *, key: str = "") -> tuple[Any, dict[str, int]]:
