@@ -16,9 +16,9 @@ from billow._conflicts import check_conflicts
 if TYPE_CHECKING:
     from billow._dataset import dataset
     from learners.context import LossContext
+    from learners.inference.loading import load as load_model
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
-    from learners.surrogate import load as load_model
     from workflow.abilities.network_traits import NetworkTraits
     from workflow.cli.python_calls import check, evaluate, export, resume, run
     from workflow.config.loader import Config, load_config
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         StreamTimeout,
     )
     from workflow.monitor.run_data import load_run
-    from workflow.protocols import (
+    from workflow.plugin_protocols import (
         Assignment,
         Attack,
         Compression,
@@ -88,13 +88,13 @@ _EXPORTS = {
     "Series": "workflow.types:Series",
     "Unit": "workflow.types:Unit",
     "Update": "workflow.types:Update",
-    "Assignment": "workflow.protocols:Assignment",
-    "Attack": "workflow.protocols:Attack",
-    "Compression": "workflow.protocols:Compression",
-    "Normaliser": "workflow.protocols:Normaliser",
-    "Producer": "workflow.protocols:Producer",
-    "Rule": "workflow.protocols:Rule",
-    "Transform": "workflow.protocols:Transform",
+    "Assignment": "workflow.plugin_protocols:Assignment",
+    "Attack": "workflow.plugin_protocols:Attack",
+    "Compression": "workflow.plugin_protocols:Compression",
+    "Normaliser": "workflow.plugin_protocols:Normaliser",
+    "Producer": "workflow.plugin_protocols:Producer",
+    "Rule": "workflow.plugin_protocols:Rule",
+    "Transform": "workflow.plugin_protocols:Transform",
     "LossContext": "learners.context:LossContext",
     "NetworkTraits": "workflow.abilities.network_traits:NetworkTraits",
     "Model": "learners.protocols:Model",
@@ -111,7 +111,7 @@ _EXPORTS = {
     "StreamBroken": "workflow.errors:StreamBroken",
     "StreamError": "workflow.errors:StreamError",
     "StreamTimeout": "workflow.errors:StreamTimeout",
-    "load_model": "learners.surrogate:load",
+    "load_model": "learners.inference.loading:load",
 }
 __all__ = [
     "Assignment",

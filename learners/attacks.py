@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from workflow.errors import ConfigError
-from workflow.protocols import Attack
+from workflow.plugin_protocols import Attack
 from workflow.types import Array
 
 

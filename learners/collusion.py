@@ -14,7 +14,7 @@ from statistics import NormalDist
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Attack, Collusion, Rule
+from workflow.plugin_protocols import Attack, Collusion, Rule
 from workflow.types import Array
 
 

@@ -21,8 +21,8 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from learners.data.inputs import VALID
 from workflow.abilities.ragged import is_ragged
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
+from workflow.plugin_protocols import Normaliser
 from workflow.process.stop_listener import StopListener
-from workflow.protocols import Normaliser
 from workflow.types import Array, Key
 from workflow.utils.messages import Arrays, Channel
 

@@ -43,8 +43,8 @@ from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import LAST_STEP as LAST_STEP
-from workflow.protocols import Attack
+from workflow.plugin_protocols import LAST_STEP as LAST_STEP
+from workflow.plugin_protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update
 from workflow.utils.tracebacks import describe_error
 

@@ -38,8 +38,8 @@ from workflow.abilities.transform_abilities import Sampler, supports
 from workflow.arrays import stored
 from workflow.arrays.stored import LOST
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
+from workflow.plugin_protocols import BatchLoss, Normaliser
 from workflow.process.recipes import BatchRecipe, RawSamples
-from workflow.protocols import BatchLoss, Normaliser
 from workflow.types import Array, Batch, Key, Sample
 from workflow.windows.steps import EDGES
 

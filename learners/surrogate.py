@@ -1,103 +1,54 @@
-"""Export and load a trained model as one self-contained file (`billow export`).
-
-    from learners.surrogate import load
-
-    surrogate = load("khi.safetensors")
-    clouds = surrogate.draw(surrogate.examples, clouds=10, seed=1)   # in the units of the samples
-
-The file is in safetensors format and holds the exact weights, the normalisation moments, a few
-validation samples and a JSON header. It can be read from any language and contains no code; the
-model plug-in rebuilds the network.
-
-`load` also reads run folders, and the compressed and ONNX files that `learners.deploy` writes.
-"""
+"""A trained model with the methods that users call, in the units of its samples."""
 
 from __future__ import annotations
 
-import copy
-import importlib.util
-import json
-import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
-from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
 from torch import Tensor, nn
 
 from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
-from learners.inference import trust as trusted
+from learners.deploy.physical import as_module
 from learners.inference.fill_values import as_tensor, without_fills
 from learners.inference.function import PhysicalFunction
 from learners.inference.parameters import Named, as_dict, device_of
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
-from learners.inference.self_check import difference, verify_model, verify_weights
 from learners.inference.trained import physical_dtype
+from learners.inference.trust import trusting
 from learners.networks import (
-    Device,
-    load_network,
     loss_terms,
     seeded_rng,
 )
 from learners.supervised import Supervised
-from transforms.fields import autoregressive_stage
 from workflow import plugins
 from workflow.abilities import ragged
-from workflow.abilities.context_arrays import context_of, statistics
+from workflow.abilities.context_arrays import statistics
 from workflow.abilities.model_abilities import (
     ChangesHistory,
     ModelAttributes,
     wants_context,
 )
-from workflow.abilities.transform_abilities import DescribesUnits, supports
-from workflow.arrays.digests import digest_of, digest_of_weights
-from workflow.arrays.stored import is_intact
-from workflow.contract import DataContract, extremes
-from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.guest import as_guest
-from workflow.migrations.metadata import current_header
-from workflow.migrations.stored_text import keep_stored_text
-from workflow.protocols import SELF_CHECK
-from workflow.state import plugin_code
-from workflow.state.checkpoint import (
-    best_or_all,
-    inference_weights,
-    list_checkpoints,
-    read_checkpoint,
-    read_newest_valid,
-)
-from workflow.state.source_facts import resume_arrays, source_facts, stored_extremes
+from workflow.abilities.transform_abilities import supports
+from workflow.contract import DataContract
+from workflow.errors import DataError
 from workflow.types import Array
-from workflow.utils.commands import billow_command
-from workflow.utils.credentials import hide_credentials, hide_in_text
-from workflow.utils.files import check_new_path, replacing
-from workflow.utils.install import install_command
-from workflow.utils.prefixes import under as under
-from workflow.utils.tracebacks import describe_error
 from workflow.windows.rollout import library_of
-from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET, single_step
+from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET
 
-log = logging.getLogger(__name__)
 
-FORMAT = "billow surrogate 1"
-CHECKSUM = "checksum 1"  # key of the metadata; earlier releases lack it
-FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
-OURS = trusted.OURS  # packages whose plug-ins a file may name
-EXAMPLES = 4  # validation samples exported with the weights
-EXAMPLE_BYTES = 2**21  # that they may take in a file, or as much as the weights
-HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
-MOMENTS, EXAMPLE = "moments/", "examples/"
+class Follower(Protocol):
+    """Loads the later checkpoints of a run folder."""
 
-T = TypeVar("T")
+    def latest(self) -> Surrogate: ...
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -121,7 +72,7 @@ class Surrogate:
     examples: Mapping[str, Array]
     normaliser: Any
     moments: Mapping[str, Array]
-    follower: RunFollower | None = field(default=None, compare=False)
+    follower: Follower | None = field(default=None, compare=False)
     trust: tuple[str, ...] = field(default=(), compare=False)
 
     def __repr__(self) -> str:
@@ -213,8 +164,6 @@ class Surrogate:
             DataError: The model has `collate`, or no `predict`.
             ConfigError: The normaliser does more than shift and scale.
         """
-        from learners.deploy.physical import as_module
-
         return as_module(self)
 
     def eval(self) -> Surrogate:
@@ -303,7 +252,7 @@ class Surrogate:
         """Return the inputs in a file as a batch of one, and the parameters with the file's own."""
         from workflow.inference.file_inputs import read_inputs
 
-        with _trusting("The model", self.trust):
+        with trusting("The model", self.trust):
             chain = [plugins.build(spec, "transforms") for spec in self.about["transforms"]]
         sample = read_inputs(Path(file).expanduser(), chain, self.about)
         function = self.function
@@ -480,371 +429,3 @@ def _count(draws: int) -> range:
     if draws < 1:
         raise DataError(f"surrogate: draws must be at least 1, got {draws}.")
     return range(draws)
-
-
-# ---------------------------------------------------------------- export and load
-
-
-def export(place: Path, out: Path, *, allow_changed_code: bool = False) -> dict[str, Any]:
-    """Export a checkpoint as one safetensors file.
-
-    Args:
-        place: A checkpoint, or a run folder whose best or newest valid checkpoint is used.
-        out: File to write.
-        allow_changed_code: Only warn if the model is no longer the trained one.
-
-    Returns:
-        The header: plug-in specs (model, normaliser, transforms), array shapes and units, parameter
-        and sample counts, step, seed and weights digest.
-
-    Raises:
-        CheckpointError: There is no valid checkpoint.
-        ConfigError: `out` cannot be written.
-    """
-    check_new_path(out)
-    checkpoint, arrays, about = contents(place)
-    verify_contents(arrays, about, checkpoint, allow_changed_code)
-    check_without_credentials(arrays, about)
-    about = public_header(about)
-    write_file(out, serialise(with_few_examples(arrays), about))
-    return about
-
-
-def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
-    """Return the checkpoint that `export` uses, and the arrays and header that it writes."""
-    place = best_or_all(place)
-    path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
-    weights = inference_weights(state)
-    about = build_header(facts, weights, moments) | source_facts(path)
-    saved = resume_arrays(path)
-    about |= extremes.to_header(stored_extremes(path))
-    about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
-    arrays = {
-        **weights,
-        **{MOMENTS + name: array for name, array in moments.items()},
-        **{EXAMPLE + name: array for name, array in _examples(saved, about).items()},
-    }
-    return path, arrays, about
-
-
-def with_few_examples(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Keep as many examples as fit into a file. Without any, their arrays still have the shapes."""
-    examples = {key: array for key, array in arrays.items() if key.startswith(EXAMPLE)}
-    others = sum(array.nbytes for key, array in arrays.items() if key not in examples)
-    count = max(EXAMPLE_BYTES, others) // max(1, sum(a[:1].nbytes for a in examples.values()))
-    return {**arrays, **{key: array[:count] for key, array in examples.items()}}
-
-
-def verify_contents(
-    arrays: Mapping[str, Array], about: Mapping[str, Any], where: object, allow_changed_code: bool
-) -> None:
-    """Refuse the model of `contents` if it, or one of its transforms, is not the trained one."""
-    with plugin_code.changed_code(allowed=allow_changed_code):
-        verify_weights(plugins.build(about["model"], "learners.model"), arrays, about, where)
-
-
-def public_header(about: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a header without the credentials in the arguments of its plug-ins."""
-    specs = {part: about[part] for part in ("model", "normaliser", "transforms") if part in about}
-    return {**about, **hide_credentials(specs)}
-
-
-def check_without_credentials(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> None:
-    """Raise ConfigError unless the `public_header` builds the same model."""
-    public = public_header(about)
-    if public["model"] == about["model"]:
-        return
-
-    def self_check(header: Mapping[str, Any]) -> str | None:
-        built = assemble(arrays, header, cpu=True)
-        return difference(built.model, built.network, header)
-
-    expected = self_check(about)
-    try:
-        problem = "" if self_check(public) == expected else "it gives another output"
-    except Exception as e:  # the user's code can raise anything
-        problem = hide_in_text(describe_error(e))
-    if problem:
-        raise ConfigError(
-            f"An export holds no password or token, but the model needs one of its arguments: "
-            f"with {public['model']}, {problem}. Let its code read the value from an environment "
-            "variable if it gets '***', or export to ONNX or TorchScript."
-        )
-
-
-def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:
-    """Return the content of a safetensors export, in the oldest format that can hold it."""
-    version = FORMAT_2 if about.keys() & {"encoded", "skipped"} else FORMAT
-    ready = {name: np.asarray(array, order="C") for name, array in arrays.items()}
-    return save(ready, metadata=file_header(version, ready, about))
-
-
-def file_header(
-    version: str, arrays: Mapping[str, Array], about: Mapping[str, Any]
-) -> dict[str, str]:
-    """Return the metadata of an export with exactly these arrays."""
-    return {"format": version, "about": json.dumps(about), CHECKSUM: digest_of(arrays)}
-
-
-def write_file(out: Path, content: bytes) -> None:
-    """Write a file atomically; raise ConfigError if that fails."""
-    try:
-        out.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(out) as new:
-            new.write_bytes(content)
-    except OSError as e:
-        raise ConfigError(f"--out {out}: cannot write it: {e}.") from e
-
-
-def require_onnx(*more: str) -> None:
-    """Raise ConfigError unless onnx, onnxruntime and any further packages are installed."""
-    os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # before any of them can import onnxruntime
-    for package in ("onnx", "onnxruntime", *more):
-        if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"ONNX files require {package}. Run: {install_command('onnx')}")
-
-
-@as_guest()
-def load(
-    path: str | os.PathLike[str],
-    *,
-    trust: str | tuple[str, ...] = (),
-    device: Device = None,
-    allow_changed_code: bool = False,
-) -> Surrogate:
-    """Load a trained model, unless it no longer computes what it did.
-
-    Args:
-        path: A safetensors or ONNX file of `billow export`, a checkpoint, or a run folder. The run
-            may still be training; see `Surrogate.latest`.
-        trust: Top-level packages, besides Billow's own, whose plug-ins the file may name. Loading
-            runs their code, so list only packages that you trust.
-        device: Where the network computes, such as "cpu" or "cuda:1". By default that is the GPU,
-            if there is one. An ONNX graph always runs on the CPU.
-        allow_changed_code: Only warn if the code of the model or of its transforms has changed.
-
-    Raises:
-        CheckpointError: The file is not a valid export, the folder has no checkpoint yet, either
-            names an untrusted plug-in, or the code has changed since the training.
-    """
-    path = Path(path)
-    checking = partial(
-        plugin_code.changed_code, allowed=allow_changed_code, option="allow_changed_code=True"
-    )
-
-    def check(model: Any, network: nn.Module, about: Mapping[str, Any], where: object) -> None:
-        with checking():
-            verify_model(model, network, about, where)
-
-    if path.is_dir():
-        model = RunFollower(path.absolute(), trust, device).latest()
-        check(model.model, model.network, model.about, path)  # later weights have the same code
-    else:
-        model = load_checked(path, trust, check, device)
-        vars(model)["trust"] = plugins.package_names(trust)  # `replace` fails for an ONNX file
-    if trust:  # otherwise it cannot call the user's transforms or normaliser
-        with checking():
-            plugin_code.verify_definitions(model.about, plugin_code.TRANSFORMS)
-    return model
-
-
-class RunFollower:
-    """Loads the checkpoint of a folder that `export` would use, again after each new one."""
-
-    def __init__(self, place: Path, trust: str | tuple[str, ...], device: Device = None) -> None:
-        self._place = place
-        self._trust = trust
-        self._seen = list_checkpoints(place)[:1]
-        self._device = device
-        self._model = self._load()
-
-    def latest(self) -> Surrogate:
-        """Return the current model. A checkpoint that cannot be read leaves the earlier one."""
-        newest = list_checkpoints(self._place)[:1]
-        if newest != self._seen:
-            self._seen = newest
-            try:
-                self._model = self._load()
-            except (CheckpointError, OSError) as e:
-                log.warning("Keeping the weights of step %s: %s", self._model.about["step"], e)
-        return self._model
-
-    @as_guest()
-    def _load(self) -> Surrogate:
-        with _trusting(self._place, self._trust):
-            checkpoint, arrays, about = contents(self._place)
-            model = assemble(arrays, about, where=str(checkpoint), device=self._device)
-        return replace(model, follower=self, trust=plugins.package_names(self._trust))
-
-
-def _trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContextManager[None]:
-    return plugins.guarded(partial(trusted.load_trusted, str(path), plugins.package_names(trust)))
-
-
-def load_checked(
-    path: str | Path,
-    trust: str | tuple[str, ...],
-    check: Callable[..., None],
-    device: Device = None,
-) -> Surrogate:
-    """Like `load`, with another function in place of the self-check's `verify`."""
-    arrays, about, graph = _read(Path(path))
-
-    def guarded(make: Callable[..., T], *arguments: Any) -> T:
-        with as_guest(), _trusting(path, trust):
-            return make(*arguments, where=str(path))
-
-    def build() -> Surrogate:
-        built = guarded(partial(assemble, device=device), arrays, about)
-        check(built.model, built.network, about, path)
-        return built
-
-    if graph is None:
-        return build()
-    from learners.deploy.onnx_file import OnnxSurrogate
-
-    return OnnxSurrogate(
-        graph,
-        arrays,
-        about,
-        build=build,
-        build_normaliser=partial(guarded, _build_normaliser, about),
-    )
-
-
-def assemble(
-    arrays: Mapping[str, Array],
-    about: Mapping[str, Any],
-    *,
-    where: str = "export",
-    cpu: bool = False,
-    device: Device = None,
-) -> Surrogate:
-    """Build the model of an export's arrays and header. This trusts all plug-ins that they name."""
-    model = plugins.build(about["model"], f"{where}: model")
-    if not callable(getattr(model, "build", None)):
-        raise CheckpointError(f"{where}: {about['model']} is not a model (it has no build method).")
-    normaliser = _build_normaliser(about, where=where)
-    state = dict(arrays)
-
-    def decompress(network: nn.Module) -> None:
-        try:
-            if "skipped" in about:
-                from learners.deploy.skipping import remove_blocks
-
-                remove_blocks(network, about["skipped"])
-            if "encoded" in about:
-                from learners.deploy.encodings import decode_weights
-
-                state.update(decode_weights(arrays, about["encoded"]))
-        except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
-            raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
-
-    seed = int(about.get("seed", 0))
-    device = "cpu" if cpu else device
-    model, network = load_network(model, seed, state, device=device, adapt=decompress)
-    return Surrogate(
-        model=model,
-        network=network,
-        about=about,
-        examples=under(EXAMPLE, arrays),
-        normaliser=normaliser,
-        moments=under(MOMENTS, arrays),
-    )
-
-
-def array_dtype(arrays: Mapping[str, Array], about: Mapping[str, Any], name: str) -> Any:
-    """Return `Surrogate.dtype` from an export's arrays and header, which must be trusted."""
-    return physical_dtype(_build_normaliser(about, where="export"), under(MOMENTS, arrays), name)
-
-
-def _build_normaliser(about: Mapping[str, Any], *, where: str) -> Any:
-    return about["normaliser"] and plugins.build(about["normaliser"], f"{where}: normaliser")
-
-
-def build_header(
-    facts: Mapping[str, Any], weights: Mapping[str, Array], moments: Mapping[str, Array]
-) -> dict[str, Any]:
-    """Return `Surrogate.about` from a checkpoint's metadata, without what it says of the source."""
-    kept = copy.deepcopy(facts["kept"])
-    keep_stored_text(kept, kept)
-    model = plugins.build(kept["learners.model"], "learners.model")
-    chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
-    units: dict[str, str] = {}
-    for stage in chain:
-        if supports(stage, DescribesUnits):
-            units.update(stage.units())
-    window = autoregressive_stage(chain)
-    return {
-        **({"history": window.history} if window else {}),
-        "model": kept["learners.model"],
-        "normaliser": kept["transforms.normaliser"],
-        "transforms": kept["transforms.chain"],
-        "arrays": {
-            name: {"row": None if shape is None else list(shape), "units": units.get(name, "")}
-            for name, shape in model.needs().items()
-        },
-        "parameters": sum(array.size for array in weights.values()),
-        "samples": int(moments["samples"]) if "samples" in moments else None,
-        "step": facts["step"],
-        "seed": facts["seed"],
-        "weights_digest": digest_of_weights(weights),
-    }
-
-
-def _examples(saved: Mapping[str, Array], about: Mapping[str, Any]) -> dict[str, Array]:
-    """Return a few evenly spaced validation samples, if the checkpoint has any."""
-    held = under(HELD_OUT, saved)
-    intact = [sample for sample in ragged.split(held) if is_intact(sample.values())]
-    if not intact or {"use": trusted.RAGGED} in about["transforms"]:
-        return {}
-    alike = [sample for sample in intact if ragged.are_alike([intact[0], sample])]
-    places = np.linspace(0, len(alike) - 1, min(len(alike), EXAMPLES)).round().astype(int)
-    samples = [single_step(alike[place], input_frames(about)) for place in places]
-    names = [name for name in (*about["arrays"], *context_of(held)) if name in held]
-    return {name: np.stack([sample[name] for sample in samples]) for name in names}
-
-
-def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
-    """Return the arrays, the header and, of an ONNX file, the whole content."""
-    if path.is_dir():
-        command = billow_command("export", path, "--out", "model.safetensors")
-        raise CheckpointError(f"{path} is a folder. Load the file that this writes: {command}")
-    graph = None
-    try:
-        with path.open("rb") as raw:
-            start = raw.read(9)
-        if start.startswith(b"PK\x03\x04"):
-            raise CheckpointError(
-                f"{path} cannot be read as a `billow export` file: it seems to be from torch.save. "
-                "To train from its weights, name it in learners.model.init_from. Load a "
-                "TorchScript export with torch.jit.load."
-            )
-        if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
-            require_onnx()
-            from learners.deploy.onnx_file import parse
-
-            graph = path.read_bytes()
-            arrays, header = parse(path, graph)
-        else:
-            with safe_open(path, framework="numpy") as file:
-                header = file.metadata() or {}
-                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    except (OSError, SafetensorError) as e:
-        raise CheckpointError(f"{path} cannot be read as a `billow export` file: {e}.") from e
-    if header.get("format") not in (FORMAT, FORMAT_2):
-        raise CheckpointError(
-            f"{path} is not a `billow export` file: its format must be '{FORMAT}' or "
-            f"'{FORMAT_2}', got '{header.get('format')}'."
-        )
-    if CHECKSUM in header and header[CHECKSUM] != digest_of(arrays):
-        raise CheckpointError(
-            f"{path} is damaged: its arrays do not match their checksum. Copy or export it again."
-        )
-    try:
-        about = current_header(json.loads(header["about"]))
-        keep_stored_text(about, about)
-        required = ("model", "normaliser", *(("onnx", "arrays") if graph else ()))
-        return arrays, {**about, **{name: about[name] for name in required}}, graph
-    except (ValueError, LookupError, TypeError, RecursionError) as e:
-        raise CheckpointError(f"{path}: its header is damaged: {e!r}.") from e

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.errors import BillowError, ConfigError, DataError, IterationSkipped, StreamBroken
+from workflow.plugin_protocols import Arrival, StreamReader
 from workflow.plugins import MAX_SIZE, at_most
-from workflow.protocols import Arrival, StreamReader
 from workflow.streams.files.series import detect_engine, series_exists
 from workflow.types import Frame, Hosting, Series, StreamState
 

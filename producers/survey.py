@@ -18,7 +18,7 @@ import numpy as np
 from producers import diagnostics
 from workflow.errors import DataError
 from workflow.monitor.thumbnails import EVENT, MISSING, SIDE, Axis, encode_thumbnail
-from workflow.protocols import Arrival
+from workflow.plugin_protocols import Arrival
 from workflow.types import Array, Frame, Series
 
 log = logging.getLogger(__name__)

@@ -17,8 +17,8 @@ from workflow.abilities.patches import RIM
 from workflow.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
 from workflow.arrays import stored
 from workflow.errors import ConfigError
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.process.recipes import RawSamples
-from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Box, Frame, Sample
 from workflow.windows.steps import TARGET, count_steps, step_shapes
 

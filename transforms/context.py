@@ -11,7 +11,7 @@ import numpy as np
 from transforms.fields import Coarsen, Crop, Patch, _FieldStage, autoregressive_stage
 from workflow.abilities.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
 from workflow.contract.off_grid import is_off_grid
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Array, Frame
 from workflow.windows.steps import TARGET
 

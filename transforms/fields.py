@@ -25,8 +25,8 @@ from workflow.arrays import locality, stored
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.contract.description import TIME
 from workflow.errors import ConfigError
+from workflow.plugin_protocols import Transform
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
-from workflow.protocols import Transform
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
 from workflow.windows.division import Output

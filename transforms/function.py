@@ -11,8 +11,8 @@ import numpy as np
 
 from workflow.abilities.transform_abilities import DeclaresAugmentation, HasWindows, supports
 from workflow.errors import ConfigError
+from workflow.plugin_protocols import Transform
 from workflow.plugins import Call, parameters_of
-from workflow.protocols import Transform
 from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)

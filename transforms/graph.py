@@ -21,8 +21,8 @@ from workflow.abilities.transform_abilities import PassesMessages, Sampler, supp
 from workflow.contract import ArrayMeaning, Channel, DataContract
 from workflow.contract.comparison import describe_mesh
 from workflow.errors import ConfigError
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.plugins import MAX_REPEATS
-from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Frame
 from workflow.windows.steps import PRESCRIBED
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from workflow.abilities.transform_abilities import HasWindows, Remembers, supports, taken_arrays
 from workflow.errors import ConfigError
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Array, Frame
 
 

@@ -26,7 +26,7 @@ from learners.attacks import SignFlip
 from learners.collusion import ALittleIsEnough, AttackDirection, Worst, apply_attack
 from workflow.config.schema import ReducerConfig
 from workflow.driver.planning.rules import build_rule
-from workflow.protocols import Attack, Collusion
+from workflow.plugin_protocols import Attack, Collusion
 from workflow.types import Array
 
 LEARNERS, BYZANTINE = 9, 2

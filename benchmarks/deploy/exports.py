@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from benchmarks.common.rows import row, show
 from learners.deploy.measurement import DEVIATION, ERROR, SIZE
 from learners.deploy.reconstruction import one_thread
+from learners.inference.model_file import require_onnx
 from learners.networks import build_network
 from learners.state.snapshots import copy_weights
-from learners.surrogate import require_onnx
 from workflow import plugins
 from workflow.evaluation.export import ExportOptions, export_contents
 

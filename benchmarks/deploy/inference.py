@@ -15,7 +15,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import billow
 from benchmarks.common.rows import row, show, timed
-from learners.deploy.skipping import StochasticSkipping, every_kth, find_blocks, skipping
+from learners.deploy.skipping import StochasticSkipping
+from learners.inference.blocks import every_kth, find_blocks, skipping
 from learners.networks import build_network
 from learners.runtime.environment import deterministic_torch
 from learners.supervised import Supervised

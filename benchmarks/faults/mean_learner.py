@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from workflow.arrays.digests import digest_of
-from workflow.protocols import LAST_STEP
+from workflow.plugin_protocols import LAST_STEP
 from workflow.types import Array, Batch, Gradient, Update
 
 WEIGHTS = "weights/mean"

@@ -20,8 +20,9 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.rows import row, show
-from learners import surrogate
+from learners.deploy import safetensors_file
 from learners.evaluation.metrics import direction_accuracy
+from learners.inference import loading
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.planning.plan import plan
@@ -78,8 +79,8 @@ def measure(case: str, overrides: Sequence[str], boxes: Array) -> list[dict[str,
         folder, exported = Path(name) / "run", Path(name) / "model.safetensors"
         billow("run", *overrides, "--out", str(folder))
         summary = json.loads((folder / "summary.json").read_text())
-        surrogate.export(folder, exported)
-        decoded = surrogate.load(exported).reconstruct({"particles": boxes[0]})
+        safetensors_file.export(folder, exported)
+        decoded = loading.load(exported).reconstruct({"particles": boxes[0]})
     error, floor, point = (
         float(np.abs(quantiles(guess[..., 0]) - quantiles(boxes[1, ..., 0])).mean())
         for guess in (decoded, boxes[0], boxes[0].mean(axis=1, keepdims=True))

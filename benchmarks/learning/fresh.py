@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 import billow
 from benchmarks.common.rows import row, show
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from workflow.types import Array
 
 CELLS, OUTPUTS, PERIOD = 16, 10, 4

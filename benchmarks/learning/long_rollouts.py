@@ -24,8 +24,10 @@ from torch.utils.checkpoint import checkpoint
 import billow
 from benchmarks.common.rows import row, show
 from benchmarks.learning import ks_case
+from learners.inference.checkpoint_contents import contents
+from learners.inference.loading import assemble
 from learners.supervised import Supervised
-from learners.surrogate import Surrogate, assemble, contents
+from learners.surrogate import Surrogate
 from workflow.types import Array
 
 Rows = list[dict[str, Any]]

@@ -22,7 +22,8 @@ from scipy.interpolate import LinearNDInterpolator, NearestNDInterpolator
 
 import billow
 from benchmarks.common.rows import row, show
-from learners.surrogate import Surrogate, load
+from learners.inference.loading import load
+from learners.surrogate import Surrogate
 from workflow.errors import ConfigError
 from workflow.streams.layouts.edges import edges_of
 from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache

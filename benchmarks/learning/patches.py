@@ -20,7 +20,8 @@ from torch import nn
 
 import billow
 from benchmarks.common.rows import row, show
-from learners.surrogate import assemble, contents
+from learners.inference.checkpoint_contents import contents
+from learners.inference.loading import assemble
 from workflow.scoring.field_scores import vrmse
 from workflow.types import Array
 

@@ -20,7 +20,8 @@ import numpy as np
 from torch import nn
 
 from benchmarks.common.rows import row, show
-from learners.surrogate import assemble, contents
+from learners.inference.checkpoint_contents import contents
+from learners.inference.loading import assemble
 from workflow.driver.launch import launch
 from workflow.types import Array
 

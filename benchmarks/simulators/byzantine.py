@@ -12,7 +12,7 @@ from typing import Protocol
 
 import numpy as np
 
-from workflow.protocols import Attack
+from workflow.plugin_protocols import Attack
 from workflow.types import Array
 from workflow.votes.manifest import Manifest
 from workflow.votes.poll import majority

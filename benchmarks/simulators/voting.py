@@ -23,7 +23,7 @@ from benchmarks.simulators.byzantine import (
 )
 from learners.reducers import mean
 from workflow.arrays.digests import digest_of
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 from workflow.votes.ballots import Ballot
 from workflow.votes.evidence import Evidence

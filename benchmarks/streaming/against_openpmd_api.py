@@ -22,7 +22,7 @@ import openpmd_api as io
 
 from workflow import streams
 from workflow.errors import BillowError
-from workflow.protocols import StreamReader
+from workflow.plugin_protocols import StreamReader
 from workflow.streams.files.series import detect_engine
 from workflow.types import Array, Box, Frame, StreamState
 

@@ -10,7 +10,8 @@ from typing import Protocol
 
 import numpy as np
 
-from learners.deploy.measurement import Batch, Runner, run_torch
+from learners.deploy.measurement import Runner
+from learners.deploy.physical import Batch, run_torch
 from learners.inference.methods import Output
 from learners.inference.swapped_axes import swapped_grids
 from learners.surrogate import Surrogate

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from learners import surrogate as files
 from learners.deploy import torchscript
 from learners.deploy.agreement import check, free_grids
 from learners.deploy.encodings import Encoded, Encoding, with_encoded
-from learners.deploy.measurement import ERROR, LOSS, SIZE, Batch, Version, compare, run_torch
+from learners.deploy.measurement import ERROR, LOSS, SIZE, Version, compare
+from learners.deploy.physical import Batch, run_torch
 from learners.deploy.reconstruction import (
     ROUNDS,
     Part,
@@ -24,14 +24,23 @@ from learners.deploy.reconstruction import (
     partition,
     within_memory,
 )
-from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
+from learners.deploy.safetensors_file import (
+    check_without_credentials,
+    public_header,
+    with_few_examples,
+    write_file,
+)
+from learners.inference.blocks import every_kth, find_blocks, remove_blocks
+from learners.inference.loading import array_dtype, assemble
 from learners.inference.methods import NOISE, choose_methods, noise_size
+from learners.inference.model_file import EXAMPLE, require_onnx, serialise
 from learners.inference.self_check import record
 from learners.networks import without_autocast
 from learners.state.snapshots import WEIGHTS, copy_weights
+from learners.surrogate import Surrogate
 from workflow.abilities.context_arrays import context_of
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import SELF_CHECK
+from workflow.plugin_protocols import SELF_CHECK
 from workflow.types import Array
 
 if TYPE_CHECKING:  # ONNX is an extra
@@ -50,7 +59,7 @@ class Exporter:
     """One export. The constructor refuses what cannot be done, before any calibration.
 
     Args:
-        arrays: The arrays of a plain export; see `learners.surrogate.contents`.
+        arrays: The arrays of a plain export; see `learners.inference.checkpoint_contents.contents`.
         about: Its header.
         replayed: The arrays of each calibration sample.
         held_out: The arrays of each validation sample.
@@ -75,17 +84,17 @@ class Exporter:
         replayed: Sequence[Batch],
         held_out: Sequence[Batch],
         options: Any,
-        loss: Callable[[files.Surrogate], float] | None = None,
+        loss: Callable[[Surrogate], float] | None = None,
     ) -> None:
         if options.format == "torchscript":
             torchscript.require_torchscript()
         if options.format == "safetensors":  # whoever loads it builds the model
-            files.check_without_credentials(arrays, about)
-        arrays = files.with_few_examples(arrays)
+            check_without_credentials(arrays, about)
+        arrays = with_few_examples(arrays)
         self._loss = loss
         self._options, self._original = options, (arrays, about)
         self._arrays, self._about = dict(arrays), dict(about)
-        dtypes = {name: files.array_dtype(arrays, about, name) for name in about["arrays"]}
+        dtypes = {name: array_dtype(arrays, about, name) for name in about["arrays"]}
         self._replayed, self._held_out = (_stack(some, dtypes) for some in (replayed, held_out))
         self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
         self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
@@ -137,7 +146,7 @@ class Exporter:
         if options.format == "torchscript":
             self._script = self._capture(torchscript.capture, surrogate, methods, samples)
         if options.format == "onnx":
-            files.require_onnx("onnxscript")
+            require_onnx("onnxscript")
             if not methods:
                 raise ConfigError(
                     f"Cannot export {type(model).__name__} to ONNX: it defines only a loss. Add a "
@@ -156,7 +165,7 @@ class Exporter:
     def _capture(
         self,
         capture: Callable[..., T],
-        surrogate: files.Surrogate,
+        surrogate: Surrogate,
         methods: Sequence[str],
         inputs: Batch,
     ) -> T:
@@ -175,7 +184,7 @@ class Exporter:
                 self.notes.append(f"The graph takes only the grid of the training. {reason}.")
             return fixed
 
-    def _note_coverage(self, surrogate: files.Surrogate) -> None:
+    def _note_coverage(self, surrogate: Surrogate) -> None:
         sizes = {name: weight.numel() for name, weight in surrogate.network.named_parameters()}
         total, kind = sum(sizes.values()), self._encoding.kind
         fitted = sum(sizes[name] for part in self._parts for name in part.weights)
@@ -213,7 +222,7 @@ class Exporter:
             made[label] = _File(self._arrays, self._about, graph, self.initial)
         if self._plain:  # it is the original, and must not depend on the measurement
             file = made.pop("original")
-            files.write_file(out, file.content)
+            write_file(out, file.content)
         else:
             file = _File(
                 self._arrays, self._with_own_check(encoded), graph or self._script, encoded
@@ -233,7 +242,7 @@ class Exporter:
         if self._plain:
             return file.about, {k: {"original": row["exported"], **row} for k, row in table.items()}
         self._note_costs(table)
-        files.write_file(out, file.content)
+        write_file(out, file.content)
         return file.about, table
 
     def _with_own_check(self, encoded: Mapping[str, Encoded]) -> dict[str, Any]:
@@ -241,7 +250,7 @@ class Exporter:
         about = dict(self._about)
         if (encoded or "skipped" in about) and (check := about.pop(SELF_CHECK, None)):
             file = _File(self._arrays, about, None, encoded)
-            compressed = files.assemble(file.arrays, file.about, cpu=True)
+            compressed = assemble(file.arrays, file.about, cpu=True)
             about |= record(compressed.model, lambda: compressed.network, [check["input"]])
         return about
 
@@ -271,13 +280,13 @@ class Exporter:
         if self.initial and not self._graphs:
             self.notes.append("safetensors files run in float32. For speed, use --format onnx.")
 
-    def _assemble(self, arrays: Mapping[str, Array], about: Mapping[str, Any]) -> files.Surrogate:
-        surrogate = files.assemble(arrays, about, cpu=True)
+    def _assemble(self, arrays: Mapping[str, Array], about: Mapping[str, Any]) -> Surrogate:
+        surrogate = assemble(arrays, about, cpu=True)
         if self._options.format == "safetensors":
             return surrogate
         return dataclasses.replace(surrogate, model=without_autocast(surrogate.model))
 
-    def _with_noise(self, surrogate: files.Surrogate, samples: Batch) -> Batch:
+    def _with_noise(self, surrogate: Surrogate, samples: Batch) -> Batch:
         if self._options.format != "onnx" or NOISE in samples:
             return samples
         if choose_methods(surrogate.model, self._options.method) != ["draw"]:
@@ -303,20 +312,20 @@ class _File:
             listed = {name: {"kind": w.kind, "shape": list(w.shape)} for name, w in encoded.items()}
             self.about["encoded"] = listed
         if graph is None:
-            self.content = files.serialise(self.arrays, files.public_header(self.about))
+            self.content = serialise(self.arrays, public_header(self.about))
             return
         if isinstance(graph, torchscript.Script):
             self.about["torchscript"] = {"inputs": graph.inputs, "outputs": graph.outputs}
-            self.content = graph.serialise(files.public_header(self.about))
+            self.content = graph.serialise(public_header(self.about))
             return
         from learners.deploy import onnx_file, onnx_kernels
 
         self.about["onnx"] = {"inputs": graph.inputs, "outputs": graph.outputs}
-        examples = {k: a for k, a in arrays.items() if k.startswith(files.EXAMPLE)}
+        examples = {k: a for k, a in arrays.items() if k.startswith(EXAMPLE)}
         if sum(array.size for array in examples.values()) > 2**13:  # they would outweigh weights
             self.arrays |= {key: array[-1:] for key, array in examples.items()}
         model = onnx_kernels.with_kernels(graph.model, encoded)
-        self.content = onnx_file.serialise(model, self.arrays, files.public_header(self.about))
+        self.content = onnx_file.serialise(model, self.arrays, public_header(self.about))
 
 
 def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Array]:

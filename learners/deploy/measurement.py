@@ -12,14 +12,13 @@ import numpy as np
 import torch
 
 from learners.components.distances import Sliced
-from learners.inference.methods import NOISE, Output
+from learners.deploy.physical import Batch, needed_arrays, run_torch
+from learners.inference.methods import Output
 from learners.surrogate import Surrogate
-from workflow.abilities.context_arrays import context_of
 from workflow.abilities.model_abilities import Draws, ModelAttributes, supports
 from workflow.abilities.patches import RIM, inside_rim
 from workflow.types import Array
 
-Batch = Mapping[str, Array]  # (samples, ...), not normalised
 Runner = Callable[[Batch], dict[Output, Array]]
 TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls
 SIZE, LOSS, ERROR = "size [bytes]", "validation loss in torch", "error in the network's units"
@@ -33,14 +32,6 @@ class Version:
     surrogate: Surrogate
     run: Runner
     size_bytes: int
-
-
-def run_torch(surrogate: Surrogate, methods: Sequence[str], batch: Batch) -> dict[Output, Array]:
-    """Return the results of some methods in the units of the samples; with none, run the loss."""
-    if not methods:
-        surrogate.losses(batch)
-        return {}
-    return surrogate.function.on_arrays(_needed(surrogate, batch), methods, batch.get(NOISE))
 
 
 def compare(
@@ -67,7 +58,7 @@ def compare(
             surrogate = version.surrogate
             errors = _errors(surrogate, batch, results[name], original)
             if loss is None:
-                errors[LOSS] = surrogate.losses(_needed(surrogate, batch))["total"]
+                errors[LOSS] = surrogate.losses(needed_arrays(surrogate, batch))["total"]
             for label, value in errors.items():
                 table[label][name] += value * _batch_size(batch) / total
     if held_out and loss is not None:
@@ -122,11 +113,6 @@ def _latencies_ms(versions: Mapping[str, Version], batch: Batch) -> dict[str, fl
             version.run(batch)
             times[name].append(time.perf_counter() - began)
     return {name: 1e3 * statistics.median(seconds) for name, seconds in times.items()}
-
-
-def _needed(surrogate: Surrogate, batch: Batch) -> Batch:
-    needed = {name: batch[name] for name in surrogate.model.needs() if name in batch}
-    return needed | context_of(batch)
 
 
 def _batch_size(batch: Batch) -> int:

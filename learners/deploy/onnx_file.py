@@ -20,10 +20,12 @@ from onnx import numpy_helper
 from learners.data.inputs import Shape, fits
 from learners.deploy.onnx_scatter import remove_races
 from learners.inference.function import PhysicalFunction, Results, Tensors
+from learners.inference.model_file import EXAMPLE, FORMAT_2, MOMENTS, file_header
 from learners.networks import seeded_rng
-from learners.surrogate import EXAMPLE, FORMAT_2, MOMENTS, Surrogate, file_header, under
+from learners.surrogate import Surrogate
 from workflow.errors import CheckpointError, DataError
 from workflow.types import Array
+from workflow.utils.prefixes import under
 
 
 def open_session(content: bytes) -> Any:

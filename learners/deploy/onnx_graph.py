@@ -28,7 +28,8 @@ from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_guards import add_guards
 from learners.deploy.onnx_kernels import prune
 from learners.deploy.onnx_scatter import remove_races
-from learners.deploy.physical import PhysicalModule, needed_inputs, output_names, repeatable_outputs
+from learners.deploy.physical import PhysicalModule, needed_inputs
+from learners.deploy.traced_outputs import output_names, repeatable_outputs
 from learners.inference.function import Results, Tensors
 from learners.inference.methods import Output
 from learners.state.snapshots import WEIGHTS

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.deploy.encodings import describe_layer
-from learners.deploy.measurement import Batch, run_torch
-from learners.inference.function import Results, Tensors
-from learners.inference.methods import Output, call_methods, choose_methods
+from learners.inference.function import PhysicalFunction, Results, Tensors
+from learners.inference.methods import NOISE, Output, call_methods, choose_methods
 from learners.inference.normalisation import TensorScaler
 from learners.inference.parameters import Named, as_dict, device_of
+from learners.inference.trained import TrainedModel
 from learners.networks import infer
-from learners.surrogate import Surrogate
 from workflow.abilities import ragged
+from workflow.abilities.context_arrays import context_of
 from workflow.abilities.model_abilities import ModelAttributes
-from workflow.errors import ConfigError, DataError
+from workflow.errors import DataError
 from workflow.types import Array
+
+Batch = Mapping[str, Array]  # (samples, ...), not normalised
+
+
+class LoadedModel(TrainedModel, Protocol):
+    """The methods of a `Surrogate` that its module needs."""
+
+    @property
+    def function(self) -> PhysicalFunction: ...
+
+    def seeded(self, seed: int | None) -> AbstractContextManager[None]: ...
+
+    def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]: ...
 
 
 class PhysicalModule(nn.Module):
@@ -39,7 +51,9 @@ class PhysicalModule(nn.Module):
         inputs: As given.
     """
 
-    def __init__(self, surrogate: Surrogate, methods: Sequence[str], inputs: Sequence[str]) -> None:
+    def __init__(
+        self, surrogate: LoadedModel, methods: Sequence[str], inputs: Sequence[str]
+    ) -> None:
         super().__init__()
         self.network = surrogate.network
         self.inputs = list(inputs)
@@ -100,7 +114,7 @@ class PhysicalModule(nn.Module):
             yield
 
 
-def as_module(surrogate: Surrogate, batch: Batch | None = None) -> PhysicalModule:
+def as_module(surrogate: LoadedModel, batch: Batch | None = None) -> PhysicalModule:
     """Return `Surrogate.module`. `batch` takes the place of the surrogate's examples.
 
     Raises:
@@ -128,7 +142,7 @@ def as_module(surrogate: Surrogate, batch: Batch | None = None) -> PhysicalModul
     return module
 
 
-def needed_inputs(surrogate: Surrogate, methods: Sequence[str], batch: Batch) -> list[str]:
+def needed_inputs(surrogate: LoadedModel, methods: Sequence[str], batch: Batch) -> list[str]:
     """Return the arrays of a batch that the results depend on."""
 
     def run(names: Sequence[str]) -> dict[Output, Array]:
@@ -140,48 +154,25 @@ def needed_inputs(surrogate: Surrogate, methods: Sequence[str], batch: Batch) ->
     for name in batch:
         fewer = [other for other in inputs if other != name]
         try:
-            if _same(run(fewer), results):
+            if are_same(run(fewer), results):
                 inputs = fewer
         except Exception:  # the model needs this array, however it says so
             continue
     return inputs
 
 
-def repeatable_outputs(
-    surrogate: Surrogate, methods: Sequence[str], batch: Batch, kind: str
-) -> list[Output]:
-    """Return what methods compute. Raise ConfigError if a second call gives other values."""
-    run = partial(run_torch, surrogate, methods, batch)
-    if _same(results := run(), run()):
-        return list(results)
-    seen: list[tuple[str, bytes]] = []
-
-    def note(path: str, _: nn.Module, __: Any, output: Any) -> None:
-        if isinstance(output, Tensor):
-            seen.append((path, output.detach().numpy().tobytes()))
-
-    with ExitStack() as stack:
-        for path, module in surrogate.network.named_modules():
-            stack.enter_context(module.register_forward_hook(partial(note, path)))
-        run()
-        calls = len(seen)
-        run()
-    path = next((a[0] for a, b in zip(seen, seen[calls:], strict=False) if a != b), "")
-    raise ConfigError(
-        f"Cannot export {describe_layer(surrogate.network, path)} to {kind}: it is random in eval "
-        "mode, or keeps state between calls. Use --format safetensors."
-    )
-
-
-def output_names(outputs: Sequence[Output], inputs: Sequence[str]) -> dict[str, Output]:
-    """Return the results by their names in an exported file."""
-    named: dict[str, Output] = {}
-    for method, array in outputs:
-        name = {"reconstruct": "reconstruction", "encode": "latent"}.get(method, array)
-        taken = name in inputs or name in named
-        named[f"predicted_{name}" if taken else name] = (method, array)
-    return named
-
-
-def _same(a: Mapping[Output, Array], b: Mapping[Output, Array]) -> bool:
+def are_same(a: Mapping[Output, Array], b: Mapping[Output, Array]) -> bool:
     return a.keys() == b.keys() and all(np.array_equal(a[k], b[k], equal_nan=True) for k in a)
+
+
+def run_torch(surrogate: LoadedModel, methods: Sequence[str], batch: Batch) -> dict[Output, Array]:
+    """Return the results of some methods in the units of the samples; with none, run the loss."""
+    if not methods:
+        surrogate.losses(batch)
+        return {}
+    return surrogate.function.on_arrays(needed_arrays(surrogate, batch), methods, batch.get(NOISE))
+
+
+def needed_arrays(surrogate: LoadedModel, batch: Batch) -> Batch:
+    needed = {name: batch[name] for name in surrogate.model.needs() if name in batch}
+    return needed | context_of(batch)

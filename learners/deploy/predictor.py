@@ -13,16 +13,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from learners import surrogate
 from learners.components.distances import Sliced
-from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
+from learners.inference.blocks import Blocks, every_kth, find_blocks, skipping
 from learners.inference.fill_values import without_fills
 from learners.inference.function import UnitlessOutput
+from learners.inference.loading import load_checked
 from learners.inference.methods import declared_methods
 from learners.inference.novelty import USUAL_NOVELTY, root_mean_square, standardised
 from learners.inference.self_check import verify
 from learners.inference.trust import load_trusted, naming_the_flag
 from learners.runtime.environment import deterministic_torch
+from learners.surrogate import Surrogate
 from workflow import plugins
 from workflow.abilities.context_arrays import is_context
 from workflow.abilities.model_abilities import DEFAULT_CLOUD, ModelAttributes
@@ -31,8 +32,8 @@ from workflow.abilities.transform_abilities import Unrolls, augments, supports
 from workflow.arrays import stored
 from workflow.contract.cloud_columns import CloudColumns
 from workflow.errors import CheckpointError, DataError
+from workflow.plugin_protocols import Transform
 from workflow.process.recipes import channel_scale
-from workflow.protocols import Transform
 from workflow.scoring.scores import vortex_score
 from workflow.state.plugin_code import TRANSFORMS, verify_definitions
 from workflow.types import Array
@@ -114,13 +115,13 @@ class Predictor:
             cloud = outputs.get("reconstruct", DEFAULT_CLOUD)
             return None, set(self.about["arrays"]), available, cloud
         available = set(declared_methods(model))
-        inner = model.model if isinstance(model, StochasticSkipping) else model
+        inner = getattr(model, "model", model)  # of a plug-in that wraps another
         return inner, set(model.needs()), available, ModelAttributes(model).cloud
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
         with naming_the_flag(), deterministic_torch(self._threads):
-            self._surrogate = surrogate.load_checked(path, self._trust, lambda *_: None)
+            self._surrogate = load_checked(path, self._trust, lambda *_: None)
             if self._recurrent:
                 self._surrogate, self.memory = self._surrogate.recurrent()
         self.about, self.masks = self._surrogate.about, self._surrogate.masks
@@ -134,7 +135,7 @@ class Predictor:
         else:
             verify(self._surrogate.model, self._surrogate.network, self.about, where)
 
-    def surrogate(self) -> surrogate.Surrogate:
+    def surrogate(self) -> Surrogate:
         """Return the model; raise CheckpointError if its code is not trusted."""
         with naming_the_flag():
             _ = self._surrogate.model

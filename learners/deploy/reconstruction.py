@@ -23,10 +23,11 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from learners.deploy.encodings import Encoded, Encoding
+from learners.inference.loading import assemble
 from learners.inference.methods import call_methods, declared_methods
 from learners.networks import infer, seeded_rng
 from learners.state.snapshots import WEIGHTS
-from learners.surrogate import Surrogate, assemble
+from learners.surrogate import Surrogate
 from workflow.types import Array
 
 ROUNDS = 4

@@ -20,8 +20,9 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from learners.deploy.agreement import TOLERANCE, GridLimits, check, grid_limits
-from learners.deploy.measurement import Batch, Runner
-from learners.deploy.physical import PhysicalModule, as_module, output_names, repeatable_outputs
+from learners.deploy.measurement import Runner
+from learners.deploy.physical import Batch, PhysicalModule, as_module
+from learners.deploy.traced_outputs import output_names, repeatable_outputs
 from learners.inference.methods import Output
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError, DataError

@@ -45,7 +45,7 @@ from learners.evaluation.results import (
 from workflow.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
 from workflow.abilities.transform_abilities import Reflects
 from workflow.contract.cloud_columns import MOMENTA, CloudColumns
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.types import Array, Key, Sample, SpectrumAxis
 from workflow.utils.csv_cells import write_table

@@ -23,7 +23,7 @@ from workflow.abilities.model_abilities import (
     supports,
 )
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.types import Array, Sample
 
 DECODED = "its autoencoder"  # this predictor receives the true cloud as input

@@ -6,7 +6,7 @@ import dataclasses
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -94,3 +94,7 @@ def guarding_run(place: Path, trust: Sequence[str]) -> Iterator[None]:
     guard = partial(load_trusted, f"{place} belongs to another user, and", tuple(trust))
     with naming_the_flag(), plugins.guarded(guard):
         yield
+
+
+def trusting(path: str | Path, trust: str | tuple[str, ...]) -> AbstractContextManager[None]:
+    return plugins.guarded(partial(load_trusted, str(path), plugins.package_names(trust)))

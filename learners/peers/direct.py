@@ -56,7 +56,7 @@ from learners.reducers.tolerance import Tolerating, rule_for_remaining
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 
 

@@ -26,7 +26,7 @@ from learners.reducers.mixing import euclidean_norm
 from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport, Summand
 from workflow.averaging.plans import AllReducePlan, Hop, Replica, after_round
-from workflow.protocols import Compression
+from workflow.plugin_protocols import Compression
 from workflow.types import Array
 
 NO_CELL = -1  # of a learner that leaves the sums to reducers

@@ -68,7 +68,7 @@ from workflow.averaging.blocks import (
 from workflow.averaging.exchange import GATHERED_VALUES, Aggregation, Method, method_of
 from workflow.averaging.plans import AllReducePlan, Replica
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
-from workflow.protocols import Attack
+from workflow.plugin_protocols import Attack
 from workflow.streams.sst.tuning import keep_freed_memory, release_freed_memory
 from workflow.types import Array, Batch, Gradient
 from workflow.utils.device_errors import is_device_error

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import ConfigError
-from workflow.protocols import Compression
+from workflow.plugin_protocols import Compression
 from workflow.types import Array
 
 

@@ -24,7 +24,7 @@ from learners.reducers.rules import (
     takes_blocks,
 )
 from workflow.averaging.traits import RuleTraits
-from workflow.protocols import Rule, Weighing
+from workflow.plugin_protocols import Rule, Weighing
 from workflow.types import Array
 
 if TYPE_CHECKING:

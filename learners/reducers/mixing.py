@@ -22,8 +22,8 @@ from learners.reducers.rules import (
 )
 from workflow.averaging.traits import declared_tolerances
 from workflow.errors import ConfigError
+from workflow.plugin_protocols import Rule
 from workflow.plugins import MAX_REPEATS, at_most
-from workflow.protocols import Rule
 from workflow.types import Array
 
 LEFT_OUT = -1.0  # in place of a distance

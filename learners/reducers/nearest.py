@@ -21,7 +21,7 @@ from learners.reducers.rules import (
     check_gradient_count,
 )
 from workflow.errors import DataError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 
 SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches

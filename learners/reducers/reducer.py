@@ -22,7 +22,7 @@ from learners.reducers.rules import Mean, Median, TrimmedMean, protect_statistic
 from learners.reducers.suspicion import Suspicion, find_suspects
 from learners.reducers.tolerance import rule_for_remaining
 from workflow.errors import CheckpointError, ConfigError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array, Gradient, Update
 
 AGREEMENT = "agreement/"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, TypeGuard
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from learners.reducers.mixing import kappa_of, reduce_tolerance
 from learners.reducers.rules import check_gradient_count
 from workflow.averaging.traits import RuleTraits, declared_tolerances, tolerated_faults
 from workflow.errors import ConfigError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 
 

@@ -13,7 +13,7 @@ from learners.reducers.mixing import kappa_of
 from learners.reducers.reducer import Reducer, label_by_sender
 from learners.reducers.rules import TrimmedMean
 from workflow.arrays.digests import digest_of
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array, Gradient, Update
 
 

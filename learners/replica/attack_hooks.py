@@ -11,7 +11,7 @@ from torch import nn
 
 from learners.state.snapshots import copy_weights, with_weights
 from workflow.abilities.model_abilities import supports
-from workflow.protocols import Attack
+from workflow.plugin_protocols import Attack
 from workflow.types import Array
 
 

@@ -14,10 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.inference.checkpoint_contents import EXAMPLES, build_header
 from learners.inference.parameters import Named
 from learners.networks import for_inference
 from learners.replica.evaluation import batches_of
-from learners.surrogate import EXAMPLES, Surrogate, build_header
+from learners.surrogate import Surrogate
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import is_context, with_parameters
 from workflow.arrays.stored import fetched

@@ -46,7 +46,7 @@ from workflow.abilities.context_arrays import context_of
 from workflow.abilities.model_abilities import ModelAttributes, wants_context
 from workflow.arrays.digests import digest_of
 from workflow.errors import ConfigError
-from workflow.protocols import LAST_STEP
+from workflow.plugin_protocols import LAST_STEP
 from workflow.types import Array
 
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any

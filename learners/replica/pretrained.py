@@ -15,13 +15,13 @@ from learners.inference.self_check import difference
 from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
-from learners.state.snapshots import WEIGHTS, copy_network, lazy_weights
+from learners.state.snapshots import WEIGHTS, lazy_weights
 from workflow import plugins
 from workflow.abilities.model_abilities import ModelAttributes, network_seed
 from workflow.errors import CheckpointError, ConfigError
 from workflow.migrations.metadata import current_header
+from workflow.plugin_protocols import SELF_CHECK
 from workflow.plugins import Call, expand_path, shorten
-from workflow.protocols import SELF_CHECK
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -32,6 +32,7 @@ from workflow.state.checkpoint import (
 from workflow.state.plugin_code import changed_files
 from workflow.state.source_facts import source_facts
 from workflow.types import Array
+from workflow.utils.module_copy import copy_network
 
 log = logging.getLogger(__name__)
 

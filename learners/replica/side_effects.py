@@ -14,10 +14,10 @@ from torch import Tensor, nn
 
 from learners.networks import infer, seeded_rng
 from learners.state.buffers import same_values
-from learners.state.snapshots import copy_network
 from workflow.abilities.context_arrays import without_context
 from workflow.errors import ConfigError
 from workflow.types import Array
+from workflow.utils.module_copy import copy_network
 
 Arrays = Mapping[str, Array]
 

@@ -22,7 +22,7 @@ from learners.replica.model_replica import ModelReplica
 from learners.replica.side_effects import parameters_preserved
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
-from learners.state.snapshots import copy_network, view_weights, with_weights
+from learners.state.snapshots import view_weights, with_weights
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import (
@@ -38,6 +38,7 @@ from workflow.scoring.callbacks import CallbackRequest, CallbackResults
 from workflow.scoring.score_units import scoring_of
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
+from workflow.utils.module_copy import copy_network
 
 log = logging.getLogger(__name__)
 
@@ -178,7 +179,7 @@ class ValidatingReplica(ModelReplica):
     def imagine(
         self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
     ) -> Mapping[str, Any]:
-        """Generate particle clouds for a preview; see `workflow.protocols.Imagines`."""
+        """Generate particle clouds for a preview; see `workflow.plugin_protocols.Imagines`."""
         try:
             network = self._network_of(state, arrays)
             generator = torch.Generator().manual_seed(0)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,6 +23,7 @@ from learners.state.schedule_state import ScheduleState
 from learners.torch_optim import Scheduled, TorchOptimizer
 from workflow.errors import CheckpointError
 from workflow.types import Array
+from workflow.utils.module_copy import copy_network
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
@@ -119,23 +119,6 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
     twin = copy_network(network)
     load_weights(twin, state)
     return twin
-
-
-def copy_network(network: torch.nn.Module) -> torch.nn.Module:
-    """Return an independent copy."""
-    # deepcopy rejects lazy buffers, and computed attributes such as that of weight_norm.
-    memo: dict[int, Any] = {
-        id(value): value.detach().clone()
-        for module in network.modules()
-        for value in vars(module).values()
-        if isinstance(value, Tensor) and not value.is_leaf
-    }
-    memo |= {
-        id(b): cast(Any, type(b))(device=b.device, dtype=b.dtype)
-        for b in network.buffers()
-        if is_lazy(b)
-    }
-    return copy.deepcopy(network, memo)
 
 
 class OptimizerState:

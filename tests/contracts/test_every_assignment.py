@@ -18,7 +18,7 @@ from workflow.ingest.assignments import (
     Slabs,
     check_assignment,
 )
-from workflow.protocols import Assignment
+from workflow.plugin_protocols import Assignment
 from workflow.types import Box
 
 EVERY = [SameHostFirst(), RoundRobin(), Balanced(), Slabs(axis="x"), Slabs(axis="y"), Broadcast()]

@@ -15,7 +15,7 @@ from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample
 from workflow import plugins
 from workflow.errors import ConfigError
-from workflow.protocols import Normaliser, Transform
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.types import Box, Dropped, Frame, Unit
 
 TRANSFORMS = [

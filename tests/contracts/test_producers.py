@@ -12,7 +12,7 @@ import pytest
 from producers.flow import Motion, VortexFlow
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.streams.openpmd.schema import OFF_GRID, record_of
 from workflow.types import Hosting
 

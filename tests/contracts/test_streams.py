@@ -15,7 +15,7 @@ from workflow import streams
 from workflow.arrays.ranges import select_ranges
 from workflow.errors import StreamError
 from workflow.ingest import chain as chains
-from workflow.protocols import StreamReader, StreamWriter
+from workflow.plugin_protocols import StreamReader, StreamWriter
 from workflow.types import Dropped, StreamState
 
 

@@ -8,7 +8,7 @@ import pyvista
 import yaml
 
 import billow
-from learners.surrogate import load
+from learners.inference.loading import load
 from tests.integration.test_layouts import command, generate
 from tests.support.sources import vtk_files as files
 from workflow.errors import RunFailed

@@ -5,7 +5,8 @@ import json
 import pytest
 import yaml
 
-from learners import surrogate
+from learners.deploy import safetensors_file
+from learners.inference import loading
 from tests.support.plugins.plain_torch import CONFIG
 from tests.support.runs import run_in
 from workflow.cli.app import main
@@ -28,8 +29,8 @@ def test_resuming_is_exact_and_the_export_has_the_reported_loss(kind, tmp_path):
     summary = json.loads((half.folder / "summary.json").read_text())
     assert summary["weights_digest"] == whole.summary["weights_digest"]
 
-    surrogate.export(half.folder, tmp_path / "model.safetensors")
-    model = surrogate.load(tmp_path / "model.safetensors", trust=("tests",))
+    safetensors_file.export(half.folder, tmp_path / "model.safetensors")
+    model = loading.load(tmp_path / "model.safetensors", trust=("tests",))
     held = whole.run.validator.state()
     arrays = {name: held[f"data/{name}"] for name in ("input", "target")}
     assert model.losses(arrays)["total"] == pytest.approx(summary["loss_last"], rel=1e-5)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import billow
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from workflow.state.checkpoint import read_metadata
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import billow
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 

@@ -7,7 +7,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from learners import surrogate
+from learners.inference import loading
+from learners.inference.loading import assemble
 from learners.networks import build_network
 from learners.state.snapshots import copy_weights
 from transforms.normalise import RunningNormaliser
@@ -43,7 +44,7 @@ class Case:
         self.arrays = weights | {f"examples/{name}": array[:2] for name, array in data.items()}
         self.arrays |= {f"moments/{n}": a for n, a in moments.items()}
         self.about = {"model": model, "normaliser": normaliser, "arrays": {n: {} for n in shapes}}
-        self.original = surrogate.assemble(self.arrays, self.about)
+        self.original = assemble(self.arrays, self.about)
 
     def export(self, out, **options):
         """Return the loaded file and the report."""
@@ -51,7 +52,7 @@ class Case:
         chosen = ExportOptions(**{"inline": True, **options})
         with patch("learners.deploy.measurement.REPEATS", (1, 1)):
             report = export_contents(self.arrays, self.about, out, chosen, **samples)
-        return surrogate.load(out, trust="tests"), report
+        return loading.load(out, trust="tests"), report
 
 
 def supervised(network, inputs=(64,), target=(64,), normaliser=RUNNING, **arguments):

@@ -13,7 +13,7 @@ import pytest
 from tests.support.runs import SMALL
 from workflow import plugins
 from workflow.errors import ConfigError
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 
 
 class Mode(enum.Enum):

@@ -23,7 +23,7 @@ import numpy as np
 from workflow.abilities.model_abilities import ChoosesPrecision
 from workflow.abilities.ragged import SHAPES, count_samples
 from workflow.abilities.transform_abilities import HasScale, supports
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.types import Array
 from workflow.windows.steps import step_shapes
 

@@ -11,8 +11,8 @@ from typing import Any, Protocol
 
 from workflow.abilities.network_traits import NetworkTraits
 from workflow.abilities.transform_abilities import supports as supports
+from workflow.plugin_protocols import Transform
 from workflow.plugins import Call, parameters_of
-from workflow.protocols import Transform
 from workflow.types import Array, Frame
 
 DEFAULT_CLOUD = "particles"
@@ -261,7 +261,7 @@ class ChangesHistory(Protocol):
 
 
 class PredictingLearner(Protocol):
-    """A learner whose predictions can be previewed. See also `workflow.protocols.Imagines`."""
+    """A learner whose predictions can be previewed. See also `workflow.plugin_protocols.Imagines`."""
 
     def predict(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         """Return normalised predictions (samples, ...) by name, or {} if the model makes none."""

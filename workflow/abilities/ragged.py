@@ -17,7 +17,7 @@ import numpy as np
 from workflow.abilities.transform_abilities import Collates, supports
 from workflow.arrays import stored
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.types import Array, Frame, Sample
 
 SHAPES = ":shapes"

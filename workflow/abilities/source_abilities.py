@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sized
 from typing import Protocol
 
 from workflow.abilities.transform_abilities import supports
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.types import Member
 
 log = logging.getLogger(__name__)

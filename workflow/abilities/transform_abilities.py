@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar
 import numpy as np
 
 from workflow.arrays.ranges import RangeSampling
-from workflow.protocols import Normaliser, Transform
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.types import Array, Box, Dropped, Frame
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from workflow.averaging.plans import Replica
 from workflow.averaging.schemes import Capabilities
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 from workflow.utils.device_errors import is_device_error
 

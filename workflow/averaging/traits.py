@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 
 TOLERANCES = ("max_byzantine", "trim")  # see `declared_tolerances`
 

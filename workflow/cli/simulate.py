@@ -28,8 +28,8 @@ from rich.table import Table
 from workflow import streams
 from workflow.config.loader import Config, dump_given
 from workflow.errors import BillowError, ConfigError
+from workflow.plugin_protocols import Producer, StreamWriter
 from workflow.process.signals import exit_on_signal, stop_requests
-from workflow.protocols import Producer, StreamWriter
 from workflow.streams.generator import build_producer, is_generator
 from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Frame, Hosting

@@ -28,7 +28,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source import sources
-from workflow.protocols import BatchLoss
+from workflow.plugin_protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER
 from workflow.training.replay.shard_server import DrawsEvenly

@@ -25,7 +25,7 @@ from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.partition import ShardGroups, WindowGroups
 from workflow.ingest.scheduling.stream_join import SecondaryStream
-from workflow.protocols import Attack
+from workflow.plugin_protocols import Attack
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,

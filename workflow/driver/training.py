@@ -12,7 +12,7 @@ from workflow.averaging.traits import RuleTraits
 from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import build_pipeline
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.step_log import StepLog
 from workflow.training.carried import CarriedState

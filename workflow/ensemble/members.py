@@ -14,7 +14,7 @@ from workflow.config.loader import Config
 from workflow.ensemble.arguments import Arguments
 from workflow.ensemble.design import MemberSpec
 from workflow.errors import ConfigError
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.streams.generator import build_producer
 from workflow.types import Frame, Hosting, Series
 

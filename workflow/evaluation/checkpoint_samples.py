@@ -11,7 +11,7 @@ from typing import Any
 from workflow.abilities import ragged
 from workflow.arrays.stored import fetched, is_intact
 from workflow.errors import CheckpointError, ConfigError
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.scoring.fingerprints import TRAINED, TrainedFrames
 from workflow.state.checkpoint import read_samples
 from workflow.state.source_facts import resume_arrays

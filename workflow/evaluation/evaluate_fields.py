@@ -36,7 +36,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import for_trained_model, may_augment, sample_spacing
 from workflow.ingest.local.unseen_data import Simulation
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin

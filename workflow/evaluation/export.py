@@ -126,15 +126,19 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
 
 
 def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
-    from learners import surrogate
+    from learners.deploy import safetensors_file
+    from learners.deploy.safetensors_file import verify_contents
+    from learners.inference.checkpoint_contents import contents
 
-    checkpoint, arrays, about = surrogate.contents(place)
+    checkpoint, arrays, about = contents(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
-        about = surrogate.export(checkpoint, out, allow_changed_code=options.allow_changed_code)
+        about = safetensors_file.export(
+            checkpoint, out, allow_changed_code=options.allow_changed_code
+        )
         return ExportReport(about, {}, [])
-    surrogate.verify_contents(arrays, about, checkpoint, options.allow_changed_code)
+    verify_contents(arrays, about, checkpoint, options.allow_changed_code)
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation

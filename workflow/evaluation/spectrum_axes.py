@@ -17,7 +17,7 @@ from workflow.errors import BillowError
 from workflow.ingest.local.detectors import Detectors, recorded_detectors
 from workflow.ingest.local.offline import is_live
 from workflow.ingest.local.unseen_data import is_config, load_source
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Array, SpectrumAxis
 
 log = logging.getLogger(__name__)

@@ -22,8 +22,8 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import replay_samples, trained_frames
 from workflow.ingest.local.unseen_data import source_config
 from workflow.migrations.stored_text import keep_stored_text
+from workflow.plugin_protocols import Transform
 from workflow.process.control_groups import usable_cores
-from workflow.protocols import Transform
 from workflow.scoring.fingerprints import overlap_warning
 from workflow.state.checkpoint import (
     FACTS,

@@ -14,15 +14,14 @@ import numpy as np
 from transforms.fields import Parameters
 from workflow.abilities.context_arrays import without_context
 from workflow.abilities.model_abilities import given_fields
-from workflow.abilities.transform_abilities import parameter_names, species_of, taken_arrays
 from workflow.arrays import stored
 from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
 from workflow.inference.memory_states import MemoryStates
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.ingest.local.trained_chain import for_trained_model
-from workflow.protocols import Transform
+from workflow.ingest.local.trained_chain import _records, applicable_stages, for_trained_model
+from workflow.plugin_protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Array, DropKind, Dropped, Frame, Sample
 from workflow.windows import Instant, OutputPeriod, TimeWindows
@@ -250,28 +249,6 @@ class InferenceActor:
         return replace(made, arrays={n: a for n, a in made.arrays.items() if n != "target"})
 
 
-def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transform]:
-    """Leave out the stages that make arrays, such as a target, from records that a frame lacks.
-
-    A stage that only modifies the frame is kept, since the model's input would differ without it.
-    """
-    kept, present = [], _records(frame)
-    for stage in chain:
-        takes = set(taken_arrays(stage))
-        species = species_of(stage)
-        if TARGET in stage.makes() and (names := parameter_names([stage])):
-            absent = not frame.parameters.keys() >= {*(names[0] or ())}
-        elif stage.makes():
-            mandatory = chains.missing_records([stage], available=())
-            absent = not present >= {*mandatory, *takes}
-        else:
-            absent = bool((species and species not in present) or (takes and not takes & present))
-        if not absent or chains.has_static(stage, frame):
-            kept.append(stage)
-            present.update(stage.makes())
-    return kept
-
-
 def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:
     """Return whether a sample's inputs may include data from the time of its target."""
     at = next(i for i, stage in enumerate(chain) if chains.time_windows([stage]))
@@ -299,10 +276,6 @@ def _same(first: Any, second: Any) -> bool:
     first, second = np.asarray(first), np.asarray(second)
     equal = first == second
     return bool(equal.all() or (equal | (np.isnan(first) & np.isnan(second))).all())
-
-
-def _records(frame: Frame) -> set[str]:
-    return {path.rsplit("/", depth)[0] for path in frame.arrays for depth in range(3)}
 
 
 def _state_bytes(chain: Sequence[Transform], sample: Sample) -> int:

@@ -13,13 +13,12 @@ from typing import Any
 from workflow.abilities.transform_abilities import NamesParameters, supports
 from workflow.contract import DataContract
 from workflow.errors import DataError
-from workflow.inference.actor import applicable_stages
 from workflow.ingest import chain as chains
 from workflow.ingest.local.offline import each_frame
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.ingest.local.trained_chain import for_trained_model
+from workflow.ingest.local.trained_chain import applicable_stages, for_trained_model
 from workflow.ingest.local.unseen_data import read_simulations, source_config
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Dropped, Frame, Sample
 from workflow.windows import Instant, ModelStep, TimeWindows
 from workflow.windows.period import instant_of

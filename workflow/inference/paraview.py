@@ -13,7 +13,7 @@ from workflow.contract import DataContract
 from workflow.errors import ConfigError
 from workflow.inference.actor import BoxResult
 from workflow.inference.source import Work
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.layouts.cells import CellBlock
 from workflow.streams.layouts.formats import missing_package
 from workflow.streams.layouts.spec import ArraySpec

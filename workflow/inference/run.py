@@ -23,8 +23,8 @@ from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import DropReport
+from workflow.plugin_protocols import Transform
 from workflow.process.signals import StopWaiting, stop_requests
-from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
 from workflow.state.plugin_code import changed_code
 from workflow.utils.progress import Progress

@@ -19,8 +19,8 @@ from workflow.ingest.local.offline import (
 )
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.unseen_data import is_stream, read_simulations, source_config
+from workflow.plugin_protocols import Transform
 from workflow.plugins import suggest_name
-from workflow.protocols import Transform
 from workflow.streams.readers.copier import POLL_S
 from workflow.types import Dropped, Frame
 

@@ -45,7 +45,8 @@ class RunWeights:
 
     def _export(self) -> bool:
         try:
-            from learners.surrogate import contents, serialise
+            from learners.inference.checkpoint_contents import contents
+            from learners.inference.model_file import serialise
 
             _, arrays, about = contents(self._run)
             with replacing(self.file) as new:

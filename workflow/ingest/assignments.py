@@ -18,7 +18,7 @@ from typing import Any, Literal
 
 from workflow import plugins
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Assignment
+from workflow.plugin_protocols import Assignment
 from workflow.types import Box
 
 BoxesByReader = dict[str, list[Box]]  # reader -> boxes, in order of their index

@@ -19,7 +19,7 @@ from workflow.abilities.transform_abilities import parameter_names, static_recor
 from workflow.config.loader import Config
 from workflow.ingest.assignments import Broadcast, build_assignment
 from workflow.ingest.chain import description as chains
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Box, Member
 
 WINDOWS_PER_TURN = 4  # the outputs of the first give no samples

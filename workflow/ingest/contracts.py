@@ -36,7 +36,7 @@ from workflow.contract.units import unit_text
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import is_available
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
 from workflow.types import Frame, Unit
 

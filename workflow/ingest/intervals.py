@@ -8,7 +8,7 @@ from dataclasses import replace
 from workflow.abilities.source_abilities import member_of
 from workflow.abilities.transform_abilities import HasDetector, supports
 from workflow.ingest import chain as chains
-from workflow.protocols import Arrival, Transform
+from workflow.plugin_protocols import Arrival, Transform
 from workflow.types import Dropped, Frame
 from workflow.windows import Instant, OutputPeriod
 from workflow.windows.period import own_iteration

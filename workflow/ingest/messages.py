@@ -28,13 +28,13 @@ from workflow.ingest.assumptions import Evidence
 from workflow.ingest.chain import measure
 from workflow.ingest.sample_table import SampleTable
 from workflow.ingest.sketches import Sketches
-from workflow.protocols import Normaliser, Transform
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
 from workflow.windows.division import Findings, Outline
 
 if TYPE_CHECKING:
     from workflow.ensemble.feeds import MakeFeed, Output
-    from workflow.protocols import Assignment
+    from workflow.plugin_protocols import Assignment
 
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`

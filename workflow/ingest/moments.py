@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from workflow.abilities.transform_abilities import MergesStacked, supports
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.types import Array
 
 Moments = Mapping[str, Array]

@@ -16,7 +16,7 @@ from workflow.abilities.transform_abilities import static_records
 from workflow.ingest.chain import description as chains
 from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.local.pipeline import DropReport
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
 from workflow.types import Box, Dropped, Frame

@@ -12,7 +12,7 @@ from typing import Protocol, runtime_checkable
 
 from workflow.arrays.ranges import Draw
 from workflow.ingest import chain as chains
-from workflow.protocols import Arrival, Transform
+from workflow.plugin_protocols import Arrival, Transform
 from workflow.streams.openpmd.iteration import MainOutput, open_layout, records_to_copy
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings

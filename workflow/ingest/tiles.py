@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from workflow.abilities.source_abilities import member_of
 from workflow.arrays.ranges import Draw
-from workflow.protocols import Arrival
+from workflow.plugin_protocols import Arrival
 from workflow.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles

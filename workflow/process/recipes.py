@@ -16,8 +16,8 @@ from workflow.abilities import ragged
 from workflow.abilities.context_arrays import context_of, statistics, without_context
 from workflow.abilities.transform_abilities import HasScale, NormalisesByChannel, supports
 from workflow.arrays import scans, stored
+from workflow.plugin_protocols import Normaliser
 from workflow.process.control_groups import usable_cores
-from workflow.protocols import Normaliser
 from workflow.types import Array, Batch
 
 KERNEL_VALUES = 2**18  # in an array, from which it pays to load the compiled loop

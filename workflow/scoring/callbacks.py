@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.types import Array
 

@@ -12,7 +12,7 @@ import numpy as np
 from workflow.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
 from workflow.contract import DataContract
 from workflow.contract.comparison import TOLERANCE
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.scoring.field_scores import Cells
 from workflow.types import Array, Box, Dimension
 from workflow.windows.steps import INPUT

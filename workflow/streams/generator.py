@@ -12,7 +12,7 @@ import numpy as np
 
 from workflow import plugins
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.labels import check_parameters

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from workflow.averaging.blocks import Block, momentum_key
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import object_exists
 from workflow.training.membership.learner_group import LearnerGroup

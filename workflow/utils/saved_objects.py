@@ -49,7 +49,7 @@ def is_module(value: object) -> bool:
 
 def copy_module(module: Any) -> Any:
     """Return an independent copy of a module, with its weights."""
-    from learners.state.snapshots import copy_network
+    from workflow.utils.module_copy import copy_network
 
     return copy_network(module)
 

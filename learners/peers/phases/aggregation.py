@@ -18,7 +18,7 @@ from learners.reducers.angles import LARGE, SMALL, mirrored
 from learners.reducers.tensors import Rows
 from learners.runtime import devices
 from learners.runtime.environment import gpu_products, torch_threads
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array
 
 Owners = tuple[int, ...]

@@ -11,8 +11,8 @@ import pytest
 import yaml
 from safetensors.numpy import load_file, save_file
 
+from learners.inference.loading import load
 from learners.state.snapshots import copy_weights
-from learners.surrogate import load
 from tests.support.runs import SMALL, run_in
 from workflow.arrays.digests import digest_of
 from workflow.cli.app import main

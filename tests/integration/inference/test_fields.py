@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import billow
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from tests.integration.inference.cases import (
     NEXT_STEP,
     PERIOD,

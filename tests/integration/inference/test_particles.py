@@ -8,7 +8,7 @@ import yaml
 from scipy.constants import c, m_e
 
 import billow
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from tests.integration.inference.cases import infer
 from workflow.cli.app import main
 from workflow.evaluation.evaluate import find_trained_run, make_samples

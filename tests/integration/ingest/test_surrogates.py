@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import billow
-from learners.surrogate import export
+from learners.deploy.safetensors_file import export
 from tests.integration.inference.cases import infer
 from tests.support.sources.waves import wave
 from workflow.cli.app import main

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from learners.surrogate import assemble, contents
+from learners.inference.checkpoint_contents import contents
+from learners.inference.loading import assemble
 from tests.integration.research import kit
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "kolmogorov"

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from learners import surrogate
+from learners.deploy import safetensors_file
+from learners.inference import loading
 from learners.learner import TorchLearner
 from learners.networks import on_available_device
 from learners.optimizers import SGD, Adam
@@ -67,9 +68,9 @@ def test_a_run_with_one_is_repeatable_and_its_export_has_the_same_loss(run_small
     runs = [run_small(OWN, inline=True, name=name) for name in ("a", "b")]
     digests = {run.summary["weights_digest"] for run in runs}
     assert len(digests) == 1, runs[0].explain()
-    surrogate.export(runs[0].folder, tmp_path / "own.safetensors")
+    safetensors_file.export(runs[0].folder, tmp_path / "own.safetensors")
     held = runs[0].run.validator.state()
-    loaded = surrogate.load(tmp_path / "own.safetensors", trust=("tests",))
+    loaded = loading.load(tmp_path / "own.safetensors", trust=("tests",))
     loss = loaded.losses({"particles": held["data/particles"]})["total"]
     assert loss == pytest.approx(runs[0].summary["loss_last"])
 

@@ -8,7 +8,9 @@ import torch
 from safetensors.numpy import save_file
 from torch.nn.functional import cross_entropy, l1_loss, mse_loss
 
-from learners import reducers, surrogate
+from learners import reducers
+from learners.inference import loading
+from learners.inference.model_file import FORMAT
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.torch_optim import Scheduled, from_config
@@ -209,7 +211,7 @@ def test_what_cannot_work_is_refused(make, says):
     "network",
     [
         "os:getcwd",
-        {"use": "learners.surrogate:export"},
+        {"use": "learners.deploy.safetensors_file:export"},
         {"use": "learners.surrogate:Path"},
         {"use": f"{HERE}:dataclass"},
         {"use": "torch.nn:Linear", "in_features": [{"use": "torch:load"}]},
@@ -217,8 +219,6 @@ def test_what_cannot_work_is_refused(make, says):
 )
 def test_an_export_cannot_name_arbitrary_callables(network, tmp_path):
     about = json.dumps({"model": {"use": SUPERVISED, "network": network}, "normaliser": None})
-    save_file(
-        {"a": np.ones(1)}, tmp_path / "x", metadata={"format": surrogate.FORMAT, "about": about}
-    )
+    save_file({"a": np.ones(1)}, tmp_path / "x", metadata={"format": FORMAT, "about": about})
     with pytest.raises(CheckpointError, match="trusted package"):
-        surrogate.load(tmp_path / "x", trust=("tests",))
+        loading.load(tmp_path / "x", trust=("tests",))

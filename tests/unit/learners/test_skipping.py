@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from learners.components.coupling import CouplingNetwork
-from learners.deploy.skipping import every_kth, find_blocks, remove_blocks, skipping
+from learners.inference.blocks import every_kth, find_blocks, remove_blocks, skipping
 from learners.networks import build_network
 from learners.unet import UNet
 from workflow import plugins

@@ -16,7 +16,7 @@ from transforms.subsample import Subsample
 from workflow import plugins, streams
 from workflow.errors import ConfigError, DataError, StreamBroken
 from workflow.ingest import chain as chains
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.types import Box, Frame, Grid, Hosting, Sample, Series, Unit
 
 DATA = Path(__file__).parents[2] / "data"

@@ -49,7 +49,7 @@ from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
-from workflow.protocols import SELF_CHECK
+from workflow.plugin_protocols import SELF_CHECK
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,

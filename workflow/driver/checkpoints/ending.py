@@ -18,7 +18,7 @@ from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights, requ
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
-from workflow.protocols import LAST_STEP
+from workflow.plugin_protocols import LAST_STEP
 from workflow.runtime.dispatcher import TURN_S, UNLIMITED, DriverContext
 from workflow.runtime.executor import Executor, InlineExecutor, gather_results
 from workflow.training.protocols import ModelTrainer

@@ -44,8 +44,8 @@ from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.reconcile import stream_generation as stream_generation
 from workflow.migrations.metadata import former_defaults
 from workflow.monitor import snapshot_folder
+from workflow.plugin_protocols import Normaliser
 from workflow.process.recipes import BatchRecipe, RawSamples
-from workflow.protocols import Normaliser
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import Executor
 from workflow.state import images

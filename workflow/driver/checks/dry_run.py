@@ -36,8 +36,8 @@ from workflow.ingest.actors.cursor import transferred_bytes
 from workflow.ingest.local.offline import Selection, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.loggers.processes import check_loggers
+from workflow.plugin_protocols import SELF_CHECK, Producer
 from workflow.process.recipes import RawSamples
-from workflow.protocols import SELF_CHECK, Producer
 from workflow.state.checkpoint import inference_weights
 from workflow.streams.generator import is_generator
 from workflow.training.validation import fixed_set

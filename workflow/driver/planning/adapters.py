@@ -18,7 +18,7 @@ from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.utils import saved_objects
 from workflow.utils.commands import FROM_PYTHON
 

@@ -10,7 +10,7 @@ from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assumptions import Assumptions
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 
 
 def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) -> Assumptions:

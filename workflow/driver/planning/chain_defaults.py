@@ -26,7 +26,7 @@ from workflow.driver.planning.pretrained import with_fields
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.protocols import Normaliser, Transform
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.windows import TimeWindows
 
 SMALL_PREFETCH = 32  # iterations

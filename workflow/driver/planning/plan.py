@@ -65,7 +65,7 @@ from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
 from workflow.ingest.assumptions import Assumptions
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.holding_out import count_held_out
-from workflow.protocols import (
+from workflow.plugin_protocols import (
     Assignment,
     Attack,
     Compression,

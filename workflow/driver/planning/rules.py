@@ -15,7 +15,7 @@ from workflow.averaging.traits import TOLERANCES, RuleTraits
 from workflow.config.schema import ReducerConfig
 from workflow.config.section import PlugIn
 from workflow.errors import ConfigError, DataError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 
 RULES = "learners.reducers"
 

@@ -29,7 +29,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.partition import shard_of
 from workflow.ingest.sample_count import SampleCounter, without_window_warnings
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.files.series import detect_engine
 from workflow.streams.generator import is_generator
 from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput, Stamp

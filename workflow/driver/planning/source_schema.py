@@ -13,7 +13,7 @@ from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config
 from workflow.config.source import SourceConfig, secondary_engine
 from workflow.errors import BillowError, ConfigError
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.streams.files.engines import (
     NEVER_OPENPMD,
 )

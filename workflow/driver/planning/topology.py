@@ -9,7 +9,7 @@ from workflow.averaging import Averaging, Cheapest, Direct
 from workflow.averaging.traits import RuleTraits, reduces_by_column
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
-from workflow.protocols import Rule
+from workflow.plugin_protocols import Rule
 from workflow.types import Array, Update
 
 

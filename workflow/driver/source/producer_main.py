@@ -27,9 +27,9 @@ from workflow.config.loader import Config, read_run_config
 from workflow.ensemble.history import write_published
 from workflow.ensemble.members import single_producer
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
+from workflow.plugin_protocols import StreamWriter
 from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import WARNINGS
-from workflow.protocols import StreamWriter
 from workflow.runtime.executor import describe_process
 from workflow.state.journal import Journal
 from workflow.types import Hosting

@@ -22,7 +22,7 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, open_stream
 from workflow.ingest.scheduling.member_stream import MemberStream
-from workflow.protocols import Producer
+from workflow.plugin_protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.files.queue import unfinished_reason

@@ -16,7 +16,7 @@ from workflow.errors import DataError, StreamError
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.messages import Admission, IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
-from workflow.protocols import Arrival, StreamReader, Transform
+from workflow.plugin_protocols import Arrival, StreamReader, Transform
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.streams.readers.proxy import ProxyReader

@@ -29,7 +29,7 @@ from workflow.ingest.messages import (
     OutputRequest,
 )
 from workflow.ingest.tiles import Tiles, tiled
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact

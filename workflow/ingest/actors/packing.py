@@ -26,7 +26,7 @@ from workflow.arrays.stored import NO_SOURCE, Source, StoredArray
 from workflow.ingest import chain as chains
 from workflow.ingest.detached import DetachedList, attached
 from workflow.ingest.messages import DetachedPieces, Pack, Packs, SampleResult
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.types import Array, Frame, Sample
 

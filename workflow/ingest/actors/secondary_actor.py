@@ -16,7 +16,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import Admission, PollResult, ReadResult
 from workflow.ingest.secondary_records import SecondaryOutput
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.step_reader import StepReader

@@ -37,8 +37,8 @@ from workflow.ingest.messages import (
     TransformResult,
 )
 from workflow.ingest.tiles import TiledArrival, Tiles
+from workflow.plugin_protocols import Arrival, Normaliser, Survey, Transform
 from workflow.process.recipes import by_channel
-from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample

@@ -21,8 +21,8 @@ from workflow.ingest.actors import packing
 from workflow.ingest.detached import attached
 from workflow.ingest.messages import Packs, SampleResult, WindowOrder, WindowReply, WindowRequest
 from workflow.ingest.partition import ShardGroups
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.process.recipes import by_channel
-from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import TimeWindows
 from workflow.windows.division import Tracks

@@ -1,6 +1,6 @@
 """Describe, validate and apply a chain of transforms.
 
-A chain is a sequence of `workflow.protocols.Transform` stages in config order. Their optional
+A chain is a sequence of `workflow.plugin_protocols.Transform` stages in config order. Their optional
 members are the protocols of `workflow.abilities.transform_abilities`.
 
     description   the records that a chain reads, the arrays that it makes, and its time window

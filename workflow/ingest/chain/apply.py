@@ -52,8 +52,8 @@ from workflow.ingest.chain.description import (
 )
 from workflow.ingest.chain.field_check import FieldCheck
 from workflow.ingest.chain.sampling import frame_rng
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.process.recipes import by_channel
-from workflow.protocols import Normaliser, Transform
 from workflow.scoring import fingerprints
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.utils.tracebacks import describe_error

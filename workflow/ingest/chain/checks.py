@@ -16,8 +16,8 @@ from workflow.ingest.chain.description import (
     shapes_match,
     stage_name,
 )
+from workflow.plugin_protocols import Transform
 from workflow.plugins import suggest_name
-from workflow.protocols import Transform
 from workflow.streams.openpmd.step import StreamWarnings
 
 

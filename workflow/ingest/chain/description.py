@@ -22,7 +22,7 @@ from workflow.abilities.transform_abilities import (
 )
 from workflow.arrays.ranges import RangeSampling
 from workflow.errors import DataError
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Box
 from workflow.windows import TimeWindows
 from workflow.windows.steps import EDGES, INPUT, TARGET

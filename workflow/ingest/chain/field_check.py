@@ -9,7 +9,7 @@ from functools import cached_property
 import numpy as np
 
 from workflow.ingest.chain.description import field_arrays, time_windows
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Array, Dropped, Frame
 from workflow.windows import TimeWindows
 

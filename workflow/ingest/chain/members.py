@@ -6,7 +6,7 @@ import copy
 from collections.abc import Sequence
 
 from workflow.abilities.transform_abilities import Remembers, supports
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Frame
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from workflow.arrays.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.ingest.chain.description import partial_reads
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import Dropped, Frame, Key
 
 

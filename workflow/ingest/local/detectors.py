@@ -18,7 +18,7 @@ import numpy as np
 from workflow import streams
 from workflow.abilities.transform_abilities import supports
 from workflow.ingest.local.offline import find_generations
-from workflow.protocols import Arrival
+from workflow.plugin_protocols import Arrival
 from workflow.streams.files.series import detect_engine
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.streams.readers.copier import POLL_S

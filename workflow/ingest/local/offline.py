@@ -28,7 +28,7 @@ from workflow.ingest.actors.transform_actor import merge_iteration
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.secondary_records import SecondaryOutput
 from workflow.ingest.tiles import Tiles, tiled
-from workflow.protocols import Arrival, Transform
+from workflow.plugin_protocols import Arrival, Transform
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.join import Join, PolledInput
 from workflow.streams.layouts.spec import SourceLayout

@@ -26,7 +26,7 @@ from workflow.ingest.contracts import (
     with_known_grids,
     with_known_units,
 )
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.types import DropKind, Dropped, Frame, Sample
 
 log = logging.getLogger(__name__)

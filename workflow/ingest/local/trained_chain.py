@@ -12,14 +12,22 @@ import numpy as np
 from transforms.fields import Parameters
 from workflow.abilities import transform_abilities as abilities
 from workflow.abilities.model_abilities import given_fields
-from workflow.abilities.transform_abilities import Unrolls, WrapsFunction, supports
+from workflow.abilities.transform_abilities import (
+    Unrolls,
+    WrapsFunction,
+    parameter_names,
+    species_of,
+    supports,
+    taken_arrays,
+)
 from workflow.contract import DataContract
 from workflow.ingest import chain as chains
+from workflow.plugin_protocols import Transform
 from workflow.plugins import Call
-from workflow.protocols import Transform
 from workflow.types import Dropped, Frame
 from workflow.windows import TimeWindows
 from workflow.windows.period import INTERVAL
+from workflow.windows.steps import TARGET
 from workflow.windows.trajectories import Spacing
 
 log = logging.getLogger(__name__)
@@ -124,3 +132,29 @@ def _generator_states(rng: np.random.Generator) -> str:
     """Return the positions of a generator and of the global ones."""
     legacy: Any = np.random.get_state()
     return repr((rng.bit_generator.state, legacy[1][:2], legacy[2:], hash(random.getstate())))
+
+
+def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transform]:
+    """Leave out the stages that make arrays, such as a target, from records that a frame lacks.
+
+    A stage that only modifies the frame is kept, since the model's input would differ without it.
+    """
+    kept, present = [], _records(frame)
+    for stage in chain:
+        takes = set(taken_arrays(stage))
+        species = species_of(stage)
+        if TARGET in stage.makes() and (names := parameter_names([stage])):
+            absent = not frame.parameters.keys() >= {*(names[0] or ())}
+        elif stage.makes():
+            mandatory = chains.missing_records([stage], available=())
+            absent = not present >= {*mandatory, *takes}
+        else:
+            absent = bool((species and species not in present) or (takes and not takes & present))
+        if not absent or chains.has_static(stage, frame):
+            kept.append(stage)
+            present.update(stage.makes())
+    return kept
+
+
+def _records(frame: Frame) -> set[str]:
+    return {path.rsplit("/", depth)[0] for path in frame.arrays for depth in range(3)}

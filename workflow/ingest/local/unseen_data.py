@@ -36,7 +36,7 @@ from workflow.ingest.local.offline import (
     read_iterations,
 )
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.streams.files.names import is_glob
 from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd

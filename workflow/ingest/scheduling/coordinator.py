@@ -59,7 +59,7 @@ from workflow.ingest.scheduling.mover import FrameMover
 from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
 from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
-from workflow.protocols import Assignment
+from workflow.plugin_protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
 from workflow.runtime.waits import STALLED_S, with_start

@@ -47,7 +47,7 @@ from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.outcomes import BY_STREAM_JOIN, OutcomeLog
 from workflow.ingest.scheduling.reconcile import ArrivalOrder, stream_generation
 from workflow.ingest.scheduling.window_jobs import OrderedResult
-from workflow.protocols import Assignment
+from workflow.plugin_protocols import Assignment
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import OVER_LIMIT, ByteCounts, Ledger

@@ -31,7 +31,7 @@ from workflow.ingest.scheduling.window_jobs import (
     WindowActors,
     WindowJob,
 )
-from workflow.protocols import Normaliser, Transform
+from workflow.plugin_protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
 from workflow.types import Dropped, Frame, Sample
 

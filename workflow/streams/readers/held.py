@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from workflow.errors import StreamError
-from workflow.protocols import Arrival
+from workflow.plugin_protocols import Arrival
 
 
 def require_released(reader: str, held: Arrival | None) -> None:

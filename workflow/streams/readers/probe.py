@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
-from workflow.protocols import StreamReader
+from workflow.plugin_protocols import StreamReader
 from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.series import read_series

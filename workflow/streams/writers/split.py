@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 
-from workflow.protocols import StreamWriter
+from workflow.plugin_protocols import StreamWriter
 from workflow.streams.openpmd.schema import OFF_GRID
 from workflow.streams.writers.context import WriterContext
 from workflow.types import Frame, Missed

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import DataError, StreamError
-from workflow.protocols import StreamReader
+from workflow.plugin_protocols import StreamReader
 from workflow.streams.backpressure import IN_AN_ARCHIVE
 from workflow.streams.readers.archive import ArchiveReader
 from workflow.streams.writers.archive import ArchiveWriter

@@ -26,8 +26,8 @@ from workflow.ingest.holding_out import HeldOutLists
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import boxes_in, moments_by_box
 from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.plugin_protocols import BatchLoss, Normaliser
 from workflow.process.recipes import BatchRecipe
-from workflow.protocols import BatchLoss, Normaliser
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, actor_index
 from workflow.state.box_sets import BoxSet

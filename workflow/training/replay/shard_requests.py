@@ -14,7 +14,7 @@ from workflow.arrays.stored import LOST
 from workflow.errors import BillowError, PayloadLost
 from workflow.ingest import detached
 from workflow.ingest.partition import ShardGroups
-from workflow.protocols import BatchLoss
+from workflow.plugin_protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import SharedArgument, object_exists
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor

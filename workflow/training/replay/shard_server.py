@@ -17,7 +17,7 @@ from workflow.arrays.stored import Source
 from workflow.errors import PayloadLost
 from workflow.ingest.descriptors import Descriptors
 from workflow.ingest.detached import attached
-from workflow.protocols import BatchLoss
+from workflow.plugin_protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.training.replay.batches import Batches

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Any
 
 from workflow.ingest.descriptors import Descriptors
-from workflow.protocols import BatchLoss
+from workflow.plugin_protocols import BatchLoss
 from workflow.runtime.executor import RefItem, RefItems
 from workflow.state.box_sets import BoxSet
 from workflow.training.replay.shard_server import BatchManifest, DrawOrder, InsertOrder, StepDraw

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from workflow.abilities.transform_abilities import KeepsSteady, supports
 from workflow.ingest.moments import Moments, SampleMoments, merge_all
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.training.replay.shard_work import PreparedStep
 from workflow.types import Array
 from workflow.utils.prefixes import under, with_prefixes

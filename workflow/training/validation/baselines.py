@@ -25,8 +25,8 @@ from workflow.abilities.model_abilities import (
     takes_context,
 )
 from workflow.abilities.transform_abilities import Reflects
+from workflow.plugin_protocols import Imagines
 from workflow.plugins import parameters_of
-from workflow.protocols import Imagines
 from workflow.scoring import member_scores
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.phases import TimeSpans

@@ -15,7 +15,7 @@ from typing import Any
 from workflow import plugins
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
-from workflow.protocols import Normaliser
+from workflow.plugin_protocols import Normaliser
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.scoring.callbacks import METHOD, CallbackRequest, CallbackResults

@@ -23,7 +23,7 @@ from workflow.ingest.local.offline import each_frame, find_recordings
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import sample_spacing
 from workflow.ingest.local.unseen_data import Data, is_config, load_source, read_simulations
-from workflow.protocols import Transform
+from workflow.plugin_protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.scoring.phases import TimeSpans
 from workflow.training.validation.whole_outputs import WholeOutputs

@@ -32,8 +32,8 @@ from workflow.errors import CheckpointError, PayloadLost
 from workflow.ingest.descriptors import Regime
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.holding_out import HeldOutLists
+from workflow.plugin_protocols import Normaliser
 from workflow.process.recipes import RawSamples
-from workflow.protocols import Normaliser
 from workflow.runtime.executor import Executor
 from workflow.scoring.score_units import Scoring
 from workflow.scoring.scores import EVALUATION_SAMPLES

@@ -26,8 +26,8 @@ from workflow.monitor.previews.field_previews import EVENT, field_previews
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
+from workflow.plugin_protocols import Imagines
 from workflow.process.recipes import Deferred
-from workflow.protocols import Imagines
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.scores import EVALUATION_SAMPLES, vortex_score
 from workflow.state.journal import Journal

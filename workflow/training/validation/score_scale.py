@@ -22,8 +22,8 @@ from workflow.abilities.model_abilities import ModelAttributes
 from workflow.abilities.transform_abilities import HasScale, MeasuresScores, SharesScale, supports
 from workflow.arrays import stored
 from workflow.errors import PayloadLost
+from workflow.plugin_protocols import Normaliser
 from workflow.process.recipes import by_channel
-from workflow.protocols import Normaliser
 from workflow.scoring.score_units import Conversion, Units
 from workflow.types import Array, Sample
 from workflow.windows.steps import TARGET, count_steps, step_shapes

@@ -17,8 +17,8 @@ from typing import Any
 from workflow.abilities import ragged
 from workflow.abilities.context_arrays import with_parameters
 from workflow.arrays import stored
+from workflow.plugin_protocols import Normaliser
 from workflow.process.recipes import Deferred, LazyWindows, RawSamples
-from workflow.protocols import Normaliser
 from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.types import Array

@@ -28,8 +28,8 @@ from workflow.abilities.transform_abilities import HasScale
 from workflow.config.schema import ValidationConfig
 from workflow.errors import PayloadLost
 from workflow.ingest.scheduling.iteration import InFlightIteration
+from workflow.plugin_protocols import Normaliser
 from workflow.process.recipes import Deferred
-from workflow.protocols import Normaliser
 from workflow.runtime.executor import (
     RESULT_TIMEOUT_S,
     ActorFuture,

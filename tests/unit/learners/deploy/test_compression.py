@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from learners import surrogate
 from learners.deploy.encodings import Encoding, contract, modes, train_size, tt_svd
 from learners.deploy.reconstruction import partition, teacher_forcing, within_memory
+from learners.inference import loading
 from learners.state.snapshots import copy_weights
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.arrays.digests import digest_of
@@ -141,6 +141,6 @@ def test_contradictory_options_are_refused(options, says):
 @pytest.mark.parametrize("name", ["int8.onnx", "int4.safetensors", "train.safetensors"])
 def test_released_files_give_their_recorded_predictions(name):
     folder = Path(__file__).parents[3] / "released" / "export-format-2"
-    loaded = surrogate.load(folder / name, trust="tests")
+    loaded = loading.load(folder / name, trust="tests")
     with np.load(folder / "predictions.npz") as recorded:
         assert relative(loaded.predict(loaded.examples)["target"], recorded[name]) < 5e-3

@@ -5,8 +5,8 @@ import onnx
 import pytest
 import torch
 
-from learners import surrogate
 from learners.deploy.onnx_file import open_session
+from learners.inference import loading
 from learners.inference.normalisation import Scaling
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.errors import CheckpointError, ConfigError, DataError
@@ -129,7 +129,7 @@ def test_a_file_predicts_without_trust_and_refuses_bad_input(tmp_path):
     case = supervised("residual", normaliser={"use": "tests.support.deploy_kit:Fixed"})
     case.export(out := tmp_path / "m.onnx", skip_blocks=4)
     assert b"deploy_kit.py" not in out.read_bytes()
-    loaded = surrogate.load(out)
+    loaded = loading.load(out)
     del case.original.network[3]
     found, expected = (one.predict(case.held_out)["target"] for one in (loaded, case.original))
     assert relative(found, expected) < 1e-4
@@ -144,7 +144,7 @@ def test_a_file_predicts_without_trust_and_refuses_bad_input(tmp_path):
             loaded.predict(arrays)
     out.write_bytes(out.read_bytes()[:5000])
     with pytest.raises(CheckpointError, match="cannot be read"):
-        surrogate.load(out)
+        loading.load(out)
 
 
 @pytest.mark.parametrize("how", ["branch", "loop", "operator", "random", "numpy"])
